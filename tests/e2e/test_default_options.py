@@ -8,7 +8,7 @@ import pytest
 
 from pxd.executors.executor_choice import list_candidates
 
-from .daemons import Daemon, Status, serving_on, wait_for
+from .daemons import Daemon, Status, wait_for
 
 QUESTION = "What is 17 + 25?"
 
@@ -19,10 +19,14 @@ def stack() -> Iterator[ExitStack]:
         yield stack
 
 
-def list_engines(status: Status) -> set[str]:
-    """Return the engines of all stages, once a model is split over two nodes."""
-    stages = (stage for node in status["nodes"] for stage in node["stages"])
-    return {stage["executor"] for stage in stages} if serving_on(2)(status) else set()
+def wait_for_engines(daemon: Daemon, model: str) -> list[str]:
+    """Return the engines of a model's two stages, once they are ready."""
+
+    def list_engines(status: Status) -> list[str]:
+        stages = (stage for node in status["nodes"] for stage in node["stages"])
+        return [s["executor"] for s in stages if (s["model"], s["state"]) == (model, "ready")]
+
+    return list_engines(daemon.wait_status(lambda s: len(list_engines(s)) == 2, "it is split"))
 
 
 def test_first_start_splits_both_formats_and_keeps_its_measurement(
@@ -35,19 +39,18 @@ def test_first_start_splits_both_formats_and_keeps_its_measurement(
 
     anna = start("anna", demo=demo_gguf)
     ben = start("ben", join=anna.ticket())
-    assert list_engines(ben.wait_status(serving_on(2), "the GGUF file is split")) == {"llama.cpp"}
+    assert wait_for_engines(ben, Path(demo_gguf).stem) == ["llama.cpp"] * 2
     assert ben.answer(QUESTION) == "42"
 
     # The built-in model is in safetensors, whose engine a CPU measures only now.
     pinned = anna.pxd("pin", "demo")
     assert pinned.returncode == 0, pinned.stderr
-    best = {list_candidates()[0]}
-    ben.wait_status(lambda status: list_engines(status) == best, "the best engine serves it")
-    assert ben.answer(QUESTION) == "42"
+    assert wait_for_engines(ben, "demo") == [list_candidates()[0]] * 2
+    assert ben.answer(QUESTION, model="demo") == "42"
 
     measured = anna.data_dir / "hardware.json"
     wait_for(lambda: '"is_provisional": true' not in measured.read_text(), "anna has measured")
     anna.end()
     anna.start()
-    assert anna.answer(QUESTION) == "42"
+    assert anna.answer(QUESTION, model="demo") == "42"
     assert anna.log.count("benchmarking this machine") == 1

@@ -196,7 +196,7 @@ def test_memory_is_free_before_it_is_given_out_and_every_stage_loads_or_is_refus
     node.broken_model = rng.choice([None, *MODELS])
     node.crash_rate = 0.03
     for _ in range(300):  # All this takes less than the timeout of a shrinking cache.
-        node.now += SHRINK_TIMEOUT_S / 400
+        node.now += rng.choice([0, 0, SHRINK_TIMEOUT_S / 400])
         chance = rng.random()
         if chance < 0.12:
             node.plan = make_plan(rng)

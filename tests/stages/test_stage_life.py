@@ -62,6 +62,17 @@ def test_validations_are_repeated_until_a_load_has_passed_after_a_corruption():
     assert (life.choose_reusable(last), life.reload_reason) == (last, None)
 
 
+def test_cache_that_may_have_grown_is_awaited_when_the_plan_takes_that_back():
+    life = load()
+    for kv_bytes in (10, 20):
+        life.on_cache_fits()
+        life.resize(ASSIGNMENT.stage.with_kv_bytes(kv_bytes), 0)
+    life.resize(ASSIGNMENT.stage.with_kv_bytes(10), 0)
+    assert life.is_over_budget
+    life.on_process_ended()
+    assert not life.is_over_budget
+
+
 def test_another_number_of_requests_needs_a_reload():
     layout = replace(NO_LAYOUT, min_requests=4)
     assignment = replace(ASSIGNMENT, stage=replace(ASSIGNMENT.stage, layout=layout))
