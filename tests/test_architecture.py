@@ -288,7 +288,7 @@ def test_scripts_import_no_tests() -> None:
         assert "tests" not in packages, path
 
 
-MEANT_TO_BE_SET = ("os.environ", "tempfile.tempdir")
+MEANT_TO_BE_SET = ("os.environ", "tempfile.tempdir", "sys.argv", "sys.orig_argv", "sys.std")
 MEANS_OF_PATCHING = ("pxd.patches.Patch", "pxd.patches.defer_package_init", "unittest.mock")
 MUTATORS = ("update", "setdefault", "pop", "append", "insert")
 

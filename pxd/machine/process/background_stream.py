@@ -74,12 +74,15 @@ class BackgroundStream(io.TextIOBase):
 
 def write_output_in_background() -> None:
     """Replace stdout and stderr where they can block. Call this before the log is set up."""
-    for name in ("stdout", "stderr"):
-        stream = getattr(sys, name)
-        if _can_block(stream):
-            background = BackgroundStream(stream)
-            atexit.register(background.wait_until_written, EXIT_WAIT_S)
-            setattr(sys, name, background)
+    sys.stdout, sys.stderr = map(_unblock, (sys.stdout, sys.stderr))
+
+
+def _unblock(stream: TextIO) -> TextIO | BackgroundStream:
+    if not _can_block(stream):
+        return stream
+    background = BackgroundStream(stream)
+    atexit.register(background.wait_until_written, EXIT_WAIT_S)
+    return background
 
 
 def _can_block(stream: TextIO | None) -> bool:
