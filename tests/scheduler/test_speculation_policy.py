@@ -240,6 +240,17 @@ def test_costly_drafting_is_paused_despite_slow_warmup_steps() -> None:
     assert run.speedup(0.7, output=500) > 0.9
 
 
+def test_a_slow_host_makes_drafts_longer() -> None:
+    card = Machine(plain=0.004, any=0, each=0.0006, mtp=0.0006)
+
+    def usual_length(machine: Machine) -> int:
+        run = Simulation(machine, predicted=card)
+        run.speedup(0.7, output=600)
+        return mode(run.draft_lengths)
+
+    assert usual_length(card) < usual_length(replace(card, plain=0.008)) == MAX_MTP_TOKENS
+
+
 @pytest.mark.parametrize(
     ("drafted", "expected"),
     [((21, 22, 23), list(range(21, 29))), ((21, 99, 23), [21, 99, 23])],
