@@ -18,8 +18,8 @@ MAX_FAILED_PROMPTS = 256
 class HeadObserver:
     """Watches a head, for metrics. It must change nothing, and this one does nothing."""
 
-    def on_queued(self, request_id: int, num_scored: int, now: float) -> None:
-        """A client's request is accepted. It asks for the logprobs of `num_scored` tokens."""
+    def on_queued(self, request_id: int, now: float) -> None:
+        """A client's request is accepted."""
 
     def on_step_sent(self, step: PlannedStep, now: float) -> None:
         """A step has left, or is held for the tokens of the one before it."""

@@ -132,7 +132,7 @@ class HeadState:
         scheduler.isolation.max_rows = self._context.crash_limits.get_max_rows(now)
         self.timings.on_request_submitted(request_id, len(submission.tokens), now, alone=alone)
         if not request.is_self_test:
-            self._context.observer.on_queued(request_id, num_scored, now)
+            self._context.observer.on_queued(request_id, now)
         self._has_had_requests = True
         self._due_at = AT_ONCE
         return request_id

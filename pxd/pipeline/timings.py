@@ -44,8 +44,6 @@ class _SentStep(NamedTuple):
     """The mean context length of its requests if they all decode, and otherwise None."""
     is_prefill: bool
     num_rows: int
-    num_draft_tokens: int
-    """The draft tokens of its shortest row; 0 unless all rows decode."""
     decodes: Decodes | None
     """What is in flight with it; None if steps of another kind affect its time."""
     is_ahead: bool
@@ -124,12 +122,10 @@ class PipelineTimings:
             self._lone_step_ids.clear()
         elif is_single_decode(rows):
             self._lone_step_ids.add(step)
-        num_draft_tokens = 0
         decodes = None
         if decode_context is None:
             self._streak = _Streak()
         else:
-            num_draft_tokens = min(row.num_tokens for row in rows) - 1
             num_steps = len(overlapping) + 1
             if self._extend_streak(num_steps, has_drafts=any(row.num_tokens > 1 for row in rows)):
                 num_others = sum(sent.num_rows for sent in overlapping)
@@ -142,7 +138,6 @@ class PipelineTimings:
             decode_context,
             is_prefill,
             len(rows),
-            num_draft_tokens,
             decodes,
             is_ahead,
         )
@@ -212,9 +207,8 @@ class PipelineTimings:
         if sent.decode_context is not None:
             self.speed.output_counts.extend(len(row.tokens) for row in results if row.tokens)
         if results and sent.decodes is not None and sent.decodes.requests == running:
-            self.speculation.step_done(
-                sent.decodes, sent.num_draft_tokens, round_trip_s, results[0].drafts
-            )
+            count = min(result.num_draft_tokens for result in results)
+            self.speculation.step_done(sent.decodes, count, round_trip_s, results[0].drafts)
         if sent.is_prefill:
             self._seconds_per_work.add(seconds / (self._pass_cost.overhead + sent.work))
         if self._lone_prompt is not None:

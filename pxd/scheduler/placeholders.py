@@ -1,12 +1,12 @@
 """Completes a step that was planned before its tokens were known; see `run_ahead.py`."""
 
 from array import array
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from pxd.wire import PLACEHOLDER, Buffer, Row, Sampled, Step, Tensor
+from pxd.wire import PLACEHOLDER, Buffer, Drafts, Row, Sampled, Step, Tensor
 
 
 def fill_placeholders(
@@ -43,6 +43,37 @@ def fill_placeholders(
     if step.token_ids:
         step = replace(step, token_ids=tuple(tokens))
     return step, tokens.tobytes()
+
+
+def resolve_draft(planned: Sequence[int], kept: Sequence[int]) -> list[int]:
+    """Return the draft that is verified, if the engine has `kept` one. The engine and the scheduler
+    must agree on this. A `planned` draft of prompt lookup stays only if it extends the kept one."""
+    own = list(kept[: len(planned)])
+    is_extended = PLACEHOLDER not in planned and list(planned[: len(own)]) == own
+    return list(planned) if is_extended else own
+
+
+def fill_drafts(step: Step, body: Buffer, kept: Mapping[int, Drafts]) -> tuple[Step, Buffer]:
+    """Apply `resolve_draft` to each row with draft tokens. The step need not be valid."""
+    if step.tensor.dtype != "i32":
+        return step, body
+    planned = array("i")
+    planned.frombytes(body)
+    tokens: list[int] = []
+    rows = []
+    start = 0
+    for row in step.rows:
+        own = planned[start : start + row.num_tokens].tolist()
+        start += row.num_tokens
+        if row.num_samples == len(own) > 1:
+            drafts = kept.get(row.request_id)
+            own[1:] = resolve_draft(own[1:], drafts.tokens if drafts else ())
+            row = Row(row.request_id, row.position, len(own), len(own))
+        rows.append(row)
+        tokens += own
+    tensor = Tensor("i32", (len(tokens),))
+    filled = replace(step, rows=tuple(rows), tensor=tensor, token_ids=tuple(tokens))
+    return filled, array("i", tokens).tobytes()
 
 
 class HeldStep(NamedTuple):

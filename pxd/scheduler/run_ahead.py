@@ -8,6 +8,10 @@ replaces with the request's last sample. If that sample has ended the request, i
 A split model's first stage never sees a sample. So its head holds the step, and fills it in the
 moment that the tokens arrive, before any other work (`placeholders.py`).
 
+With a drafter, the next row's position depends on how many drafts were accepted. So a model in one
+stage replies before it drafts, and *keeps* the drafts. The scheduler plans the next step meanwhile,
+with placeholders for them, and learns them with that step's samples.
+
 No token is guessed, so no step is ever undone, and the output stays the same. Wherever the next
 step could depend on the outcome of the one in flight in another way, the scheduler waits for that.
 """

@@ -121,6 +121,8 @@ class Worker:
                 return
             if isinstance(command, Step):
                 self._frames.send(*self._step(command, body))
+                if command.keeps_drafts and isinstance(self._engine, Engine):
+                    self._engine.draft_deferred()  # while the scheduler plans the next step
                 if command.rows and self._heartbeat is not None:
                     self._heartbeat.extend()
             elif isinstance(command, EncodeImageInputs):

@@ -131,6 +131,7 @@ class AsyncDecoder:
             token_ids=step.token_ids,
             is_ahead=step.is_ahead,
             num_mtp_tokens=step.num_mtp_tokens,
+            keeps_drafts=step.keeps_drafts,
         )
         if step != predicted or bytes(body) != tokens.astype("<i4").tobytes():
             self.cancel()

@@ -24,8 +24,8 @@ and failed steps.
 
 import copy
 import logging
-from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import cast
 
@@ -47,7 +47,7 @@ from pxd.executors.step_errors import NotFinite, classify_step_error
 from pxd.scheduler.blocks import FIRST_CHECKPOINT_BLOCK, blocks_for
 from pxd.scheduler.placeholders import fill_placeholders
 from pxd.units import cdiv
-from pxd.wire import Buffer, CacheLimits, DType, Row, Step, Tensor
+from pxd.wire import Buffer, CacheLimits, Drafts, DType, Row, Step, Tensor
 from pxd.worker.async_decode import AsyncDecoder, open_async_decoder
 from pxd.worker.batch_images import BatchImages, ImageEmbeddings
 from pxd.worker.checks.fast_paths import fast_paths, reset_fast_paths, use_fast_path
@@ -212,6 +212,27 @@ class Engine:
     def fill_placeholders(self, step: Step, body: Buffer) -> tuple[Step, Buffer]:
         """Return what `step` is to run in the place of a step that `is_ahead`."""
         return fill_placeholders(step, body, self._last_samples)
+
+    def draft_deferred(self) -> None:
+        """Make the drafts that the last step has left for after its reply, if there are any."""
+        if self._mtp is not None:
+            with self._disabling_failed_drafter():
+                self._mtp.draft_deferred()
+
+    def get_kept_drafts(self, step: Step) -> dict[int, Drafts]:
+        """Return, by request, what the rows of a step that `keeps_drafts` are to verify."""
+        self.draft_deferred()
+        if self._mtp is None or step.session != self._session:
+            return {}
+        return {row.request_id: kept for row in step.rows if (kept := self._mtp.get_kept(row))}
+
+    @contextmanager
+    def _disabling_failed_drafter(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception:
+            log.exception("the MTP head failed and is now disabled")
+            self._mtp = None
 
     def release(self, request_ids: Collection[int]) -> None:
         """Free requests; unknown ones are ignored."""
@@ -547,11 +568,8 @@ class Engine:
             results = sampling.sample(output, self._async_decoder)
             sampling.note_last_samples(results, self._last_samples)
             if self._mtp is not None and step.num_mtp_tokens is not None:
-                try:
+                with self._disabling_failed_drafter():
                     run_mtp(runner, self._mtp, step, self._requests, output, results)
-                except Exception:
-                    log.exception("the MTP head failed and is now disabled")
-                    self._mtp = None
             return tuple(results)
         tensor, hidden_states = runner.to_wire(output.values)
         check_finite(step.rows, tensor, hidden_states)

@@ -12,6 +12,7 @@ draft is wanted.
 """
 
 import math
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -22,7 +23,7 @@ from numpy.typing import NDArray
 
 from pxd.request_options import SamplingParams
 from pxd.scheduler.sampling import SamplingState
-from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT, NewRequest, Row
+from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT, Drafts, NewRequest, Row
 from pxd.worker.runner import BlockHead, DraftCache, MtpHead, MtpRow
 from pxd.worker.sampling.array_ops import Array
 from pxd.worker.sampling.candidates import Candidates
@@ -50,6 +51,7 @@ class _Context:
     # The tokens after those, and the hidden state before each of them and after the last.
     tokens: list[int] = field(default_factory=list)
     hidden: list[NDArray[np.float32]] = field(default_factory=list)
+    kept: Drafts | None = None  # what follows the token at `next_position`; see `Step.keeps_drafts`
 
     @property
     def num_cells(self) -> int:
@@ -72,6 +74,7 @@ class Drafter(ABC):
         self._contexts: dict[int, _Context] = {}  # by request, the least recently used first
         # Sequences to free at the next `add`, where the head may fail. Its test at load uses 0.
         self._stale_sequences = {0}
+        self._deferred: tuple[Sequence[DraftRequest], int] = (), 0
 
     def forget(self, request_id: int) -> None:
         if context := self._contexts.pop(request_id, None):
@@ -89,11 +92,34 @@ class Drafter(ABC):
             context.hidden = [np.zeros_like(hidden[0])]
         self._contexts[row.request_id] = self._contexts.pop(row.request_id)
         self._free_cells(len(tokens))
+        context.kept = None
         context.next_position = row.position + len(tokens)
         context.tokens += tokens
         context.hidden.extend(hidden)
         while len(context.tokens) > MAX_MTP_BATCH:
             self._read(context, MAX_MTP_BATCH)
+
+    def draft_timed(self, requests: Sequence[DraftRequest], count: int) -> list[Drafts]:
+        start_time = time.monotonic()
+        drafts = self.draft(requests, count)
+        seconds = time.monotonic() - start_time
+        return [Drafts(tuple(tokens), seconds) for tokens in drafts]
+
+    def defer(self, requests: Sequence[DraftRequest], count: int) -> None:
+        """Leave `count` draft tokens for each request to `draft_deferred`."""
+        self._deferred = requests, count
+
+    def draft_deferred(self) -> None:
+        """Make and keep the deferred drafts of the requests that are not forgotten by now."""
+        (deferred, count), self._deferred = self._deferred, ((), 0)
+        if requests := [request for request in deferred if request.request_id in self._contexts]:
+            for request, drafts in zip(requests, self.draft_timed(requests, count), strict=True):
+                self._contexts[request.request_id].kept = drafts
+
+    def get_kept(self, row: Row) -> Drafts | None:
+        """Return the drafts that were kept for what follows a row's first token."""
+        context = self._contexts.get(row.request_id)
+        return context.kept if context and context.next_position == row.position else None
 
     def _open(self, request_id: int) -> _Context:
         self.forget(request_id)

@@ -3,6 +3,7 @@
 import msgspec
 
 from pxd.executors.protocol import SampleResult, StepRejected, TokenWithDrafts, TokenWithLogprobs
+from pxd.scheduler.placeholders import fill_drafts
 from pxd.scheduler.sampling import ConstraintError
 from pxd.wire import Buffer, Nack, Sampled, SampledToken, Step, Tensor
 from pxd.worker.encoder_engine import EncoderEngine
@@ -18,6 +19,10 @@ def run_step(
     """Run a step and make its reply. Never raises because of a step's content."""
     if step.is_ahead and isinstance(engine, Engine):
         step, body = engine.fill_placeholders(step, body)
+    kept = {}
+    if step.keeps_drafts and isinstance(engine, Engine):
+        kept = engine.get_kept_drafts(step)
+        step, body = fill_drafts(step, body, kept)
     try:
         output = engine.step(step, body)
     except StepRejected as error:
@@ -35,12 +40,16 @@ def run_step(
         # Not the last stage: pass the step on, with hidden states as its body.
         tensor, hidden = output
         return msgspec.structs.replace(step, tensor=tensor), hidden
-    tokens = tuple(
-        _to_sampled_token(request_id, position, token)
-        for (request_id, position), token in zip(sample_positions(step.rows), output, strict=True)
-        if token is not None
+    tokens = []
+    for (request_id, position), result in zip(sample_positions(step.rows), output, strict=True):
+        if result is not None:
+            token = _to_sampled_token(request_id, position, result)
+            # The scheduler must learn which drafts were verified, even if the drafter has failed.
+            drafts = kept.pop(request_id, None)
+            tokens.append(msgspec.structs.replace(token, drafts=drafts) if drafts else token)
+    sampled = Sampled(
+        pipeline=step.pipeline, session=step.session, step=step.step, tokens=tuple(tokens)
     )
-    sampled = Sampled(pipeline=step.pipeline, session=step.session, step=step.step, tokens=tokens)
     return sampled, b""
 
 

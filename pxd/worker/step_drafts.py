@@ -1,6 +1,5 @@
 """Passes the accepted tokens of a step to the MTP head, and adds its drafts to the results."""
 
-import time
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from typing import cast
@@ -11,7 +10,7 @@ from pxd.executors.protocol import (
     TokenWithLogprobs,
     get_token_id,
 )
-from pxd.wire import Drafts, Step
+from pxd.wire import Step
 from pxd.worker.mtp import Drafter, DraftRequest
 from pxd.worker.request_state import RequestState
 from pxd.worker.runner import ForwardOutput, ModelRunner
@@ -25,18 +24,18 @@ def run_mtp(
     output: ForwardOutput,
     results: list[StepSample],
 ) -> None:
-    """Show the MTP head the step's rows, and add its draft tokens to `results`."""
+    """Show the MTP head the step's rows, and add its draft tokens to `results`, or defer them."""
     if output.mtp_hidden is None:
         return
     requests = _feed_mtp(runner, mtp, step, states, output, results)
     if not requests or not step.num_mtp_tokens:
         return
-    start_time = time.monotonic()
-    drafts = mtp.draft(list(requests.values()), step.num_mtp_tokens)
-    seconds = time.monotonic() - start_time
-    for index, tokens in zip(requests, drafts, strict=True):
-        sample = cast(int | TokenWithLogprobs, results[index])
-        results[index] = TokenWithDrafts(sample, Drafts(tuple(tokens), seconds))
+    if step.keeps_drafts:
+        mtp.defer(list(requests.values()), step.num_mtp_tokens)
+        return
+    all_drafts = mtp.draft_timed(list(requests.values()), step.num_mtp_tokens)
+    for index, drafts in zip(requests, all_drafts, strict=True):
+        results[index] = TokenWithDrafts(cast(int | TokenWithLogprobs, results[index]), drafts)
 
 
 def _feed_mtp(

@@ -17,7 +17,7 @@ from pxd.scheduler.request_pool import RequestPool
 from pxd.scheduler.requests import Sequence
 from pxd.scheduler.speculation import Speculator
 from pxd.scheduler.speculation_policy import SpeculationPolicy
-from pxd.wire import Output, SampledToken
+from pxd.wire import Output
 from tests.api.fakes import FakeDaemon
 
 from .harness import ServingCluster, ServingNode
@@ -144,9 +144,9 @@ async def test_draft_counts_equal_those_of_the_scheduler(monkeypatch: pytest.Mon
     drafts: list[tuple[int, int]] = []
     verify = Speculator.verify
 
-    def spy(speculator: Speculator, sequence: Sequence, sampled: list[SampledToken]) -> object:
+    def spy(speculator: Speculator, sequence: Sequence, *arguments) -> object:
         num_proposed = 0 if sequence.is_scoring_prompt else len(sequence.draft_tokens)
-        result, num_rejected = verify(speculator, sequence, sampled)
+        result, num_rejected = verify(speculator, sequence, *arguments)
         if num_proposed:
             drafts.append((num_proposed, num_proposed - num_rejected))
         return result, num_rejected

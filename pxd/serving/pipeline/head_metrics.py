@@ -16,8 +16,6 @@ from pxd.serving.pipeline.step_log import StepLog
 @dataclass(slots=True)
 class _Request:
     queued_at: float
-    num_scored: int
-    """How many prompt tokens need log probabilities. A step carries those like draft tokens."""
     was_scheduled: bool = False
 
 
@@ -35,23 +33,17 @@ class HeadMetrics(HeadObserver):
         self._requests: dict[int, _Request] = {}
         self._prefill_started_at: dict[int, float] = {}
         """For each request that was scheduled, and has no output yet."""
-        self._num_draft_tokens: dict[int, int] = {}
-        """For each request whose draft is being verified."""
 
-    def on_queued(self, request_id: int, num_scored: int, now: float) -> None:
-        self._requests[request_id] = _Request(now, num_scored)
+    def on_queued(self, request_id: int, now: float) -> None:
+        self._requests[request_id] = _Request(now)
 
     def on_removed(self, request_id: int) -> None:
         self._requests.pop(request_id, None)
         self._prefill_started_at.pop(request_id, None)
-        self._num_draft_tokens.pop(request_id, None)
 
     def on_step_sent(self, step: PlannedStep, now: float) -> None:
         for announced in step.new_requests:
             self._on_announced(announced.request_id, now)
-        for row in step.rows:
-            if row.num_samples > 1 and (request := self._requests.get(row.request_id)):
-                self._num_draft_tokens[row.request_id] = row.num_draft_tokens(request.num_scored)
 
     def _on_announced(self, request_id: int, now: float) -> None:
         request = self._requests.get(request_id)
@@ -60,7 +52,6 @@ class HeadMetrics(HeadObserver):
         if request.was_scheduled:
             # The stages forget a preempted request, so it is announced again when it resumes.
             self._preemptions.inc()
-            self._num_draft_tokens.pop(request_id, None)
         else:
             request.was_scheduled = True
             self._queue_time.observe(now - request.queued_at)
@@ -68,15 +59,13 @@ class HeadMetrics(HeadObserver):
             self._prefill_started_at[request_id] = now
 
     def on_step_returned(self, results: Sequence[Generated], now: float) -> None:
-        if not self._prefill_started_at and not self._num_draft_tokens:
-            return  # Plain decoding has nothing to count.
         for result in results:
             started_at = self._prefill_started_at.pop(result.request_id, None)
             if started_at is not None:
                 self._prefill_time.observe(now - started_at)
-            if num_draft_tokens := self._num_draft_tokens.pop(result.request_id, 0):
+            if result.num_draft_tokens and result.request_id in self._requests:
                 # Every sample but the last has confirmed a draft token. A result omits the EOS.
                 num_samples = len(result.tokens) + (result.finish == "stop")
                 self._drafts.inc()
-                self._draft_tokens.inc(num_draft_tokens)
+                self._draft_tokens.inc(result.num_draft_tokens)
                 self._accepted_tokens.inc(max(num_samples - 1, 0))

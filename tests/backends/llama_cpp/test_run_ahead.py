@@ -1,12 +1,17 @@
 """A hybrid model gives the same answers and checkpoints, whether or not steps are sent ahead."""
 
+import itertools
+
 import pytest
 
 pytest.importorskip("llama_cpp")
 
 from pxd.request_options import SamplingParams
+from pxd.wire import PLACEHOLDER
+from pxd.worker.mtp import MtpDrafter
 from tests.backends.llama_cpp.answers import Reference, message
 from tests.backends.llama_cpp.tiny_mtp import WHOLE, start, with_head
+from tests.backends.scheduled import Proposer
 from tests.models.gguf_files import directory_of
 
 SAMPLING = SamplingParams(temperature=1.5, seed=7, presence_penalty=0.5, logprobs=0)
@@ -34,3 +39,30 @@ def test_answers_end_and_are_cached_at_the_same_token(tmp_path, drafts):
     assert num_cached == len(PROMPTS[0]) + len(tokens[0]) < len(PROMPTS[0]) + 200
     assert (tokens, num_cached) == converse(runs_ahead=False, has_mtp=False)
     assert (tokens, num_cached) == converse(runs_ahead=True)
+
+
+@pytest.mark.parametrize("fails_at", [None, 5], ids=["healthy", "failing drafter"])
+@pytest.mark.parametrize("arrivals", [[0], [0, 30, 9]], ids=["alone", "together"])
+def test_kept_drafts_give_the_tokens_of_plain_decoding(
+    card, tmp_path, monkeypatch, arrivals, fails_at
+):
+    pipeline = start(directory_of(with_head(tmp_path, "qwen35"), tmp_path), WHOLE)
+    prompts = PROMPTS[: len(arrivals)]
+    sampling = SamplingParams(temperature=1.5, seed=7)
+    plain = [output.tokens for output in pipeline.run(prompts, 60, sampling=sampling)]
+    add = MtpDrafter.add
+    num_rows = itertools.count()
+
+    def add_or_fail(*arguments):
+        # It fails within a step that verifies its drafts.
+        assert next(num_rows) != fails_at
+        add(*arguments)
+
+    monkeypatch.setattr(MtpDrafter, "add", add_or_fail)
+    # The proposer is often right where the head is wrong, and so disagrees with it.
+    pipeline.start(lambda: Proposer([*prompts[0], *plain[0]]))
+    outputs = pipeline.run(prompts, 60, sampling=sampling, drafts=7, arrivals=arrivals)
+    assert [output.tokens for output in outputs] == plain
+    assert all(step.keeps_drafts for step in pipeline.steps if step.num_mtp_tokens)
+    assert any(PLACEHOLDER in step.tokens[1:] for step in pipeline.steps) == (len(arrivals) > 1)
+    assert len(pipeline.steps) < 55 * len(arrivals)
