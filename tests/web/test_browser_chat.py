@@ -179,6 +179,26 @@ def test_full_local_storage_loses_no_message(page: Page, server: LiveServer) -> 
 
 
 @pytest.mark.usefixtures("server")
+def test_tab_that_misses_an_overflow_does_not_erase_the_conversation(page):
+    chat(page, "one")
+    second = open_tab(page)
+    expect(second.locator(".assistant .text")).to_have_text(["one"])
+    second.evaluate("""() => addEventListener('storage', ({ newValue }) => {
+      if (!newValue) document.body.dataset.moved = true
+    })""")
+    page.evaluate("() => { BroadcastChannel.prototype.postMessage = () => {} }")
+    page.evaluate(FILL_LOCAL_STORAGE)
+    page.evaluate("""async () => {
+      const script = document.querySelector('script[type=module]').src
+      const { chats, update } = await import(new URL('store.js', script))
+      update([...chats.values()][0], { title: 'long '.repeat(1000) })
+    }""")
+    expect(second.locator("body[data-moved]")).to_be_attached()
+    second.reload()
+    expect(second.locator(".assistant .text")).to_have_text(["one"])
+
+
+@pytest.mark.usefixtures("server")
 def test_reply_is_rendered_once_the_connection_is_back(page: Page) -> None:
     page.route("**/page/markdown", lambda route: route.abort("connectionreset"))
     chat(page, "**bold**")

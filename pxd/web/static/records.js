@@ -2,6 +2,7 @@
 //
 // A record goes to local storage, which is written at once, even by a tab that is closing. That has room for about
 // 5 MB, so what does not fit overflows into IndexedDB. A record that has overflowed stays there.
+// It leaves an empty text behind, or a suspended tab would take it for deleted.
 
 import { openStore } from './database.js'
 import { toast } from './dom.js'
@@ -45,7 +46,7 @@ export function writeRecord(key, text) {
   overflow.set(key, text)
   otherTabs.postMessage([key, text])
   transact('readwrite', store => store.put([key, text], key)).then(
-    () => overflow.has(key) && localStorage.removeItem(key),
+    () => overflow.has(key) && localStorage.getItem(key) && localStorage.setItem(key, ''),
     () => toast('The browser cannot store more. Export this conversation, or its latest messages will be lost when you leave.'))
 }
 
