@@ -2,8 +2,6 @@
 `python -m pxd.web.markdown_worker FD`. Some of Pygments' lexers take exponential time.
 """
 
-import os
-import resource
 import socket
 import sys
 from contextlib import suppress
@@ -12,6 +10,7 @@ import msgspec
 
 from pxd.framing import WireError
 from pxd.machine.process.fork_server import serve_forks, set_cpu_time_alarm
+from pxd.machine.process.helper_limits import limit_helper
 from pxd.machine.process.worker_socket import FrameSocket
 from pxd.web.markdown import render, render_guide
 from pxd.web.markdown_process import FRAME_LIMITS, Rendered, Style
@@ -20,14 +19,11 @@ BASE_CPU_LIMIT_S = 1.0
 CHARACTERS_PER_S = 100_000
 """A long text gets another second of processor time for every this many characters."""
 MAX_MEMORY_BYTES = 512 << 20
-NICE = 10
 
 
 def _serve_requests(connection: socket.socket) -> None:
     """Render texts in a forked worker, until the daemon disconnects or a limit is exceeded."""
-    os.nice(NICE)
-    if sys.platform == "linux":
-        resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, MAX_MEMORY_BYTES))
+    limit_helper(MAX_MEMORY_BYTES)
     frames = FrameSocket(connection, msgspec.msgpack.Decoder(tuple[str, Style]), FRAME_LIMITS)
     # The HTML may be too large to build or send. Exiting tells the daemon to fall back.
     with suppress(MemoryError, WireError):

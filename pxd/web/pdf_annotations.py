@@ -9,13 +9,13 @@ from pypdf import PageObject, Transformation
 from pypdf.generic import (
     DictionaryObject,
     NameObject,
-    NullObject,
     StreamObject,
     create_string_object,
+    is_null_or_none,
 )
 
 from pxd.web.pdf_layout import reorder
-from pxd.web.pdf_words import Word, turn_upright
+from pxd.web.pdf_words import Word
 
 FONT_SIZE = 10.0  # Values are taken to have this size, in points.
 
@@ -27,7 +27,7 @@ _PUSH_BUTTON = 1 << 16
 def read_annotations(page: PageObject, *, has_labels: bool) -> list[Word]:
     """Return what people have added, in brackets. A page `has_labels` if it has printed text."""
     annotations = filter(_is_shown, map(_resolve, _get(page, "/Annots") or ()))
-    upright = turn_upright(page)
+    upright = Transformation().rotate(-page.rotation)
     texts = ((_describe(one, has_labels=has_labels), one) for one in annotations)
     return [_place(text, annotation, upright) for text, annotation in texts if text]
 
@@ -99,8 +99,7 @@ def _read_state(widget: DictionaryObject, value: Any) -> str:
 
 
 def _resolve(value: Any) -> Any:
-    value = None if value is None else value.get_object()
-    return None if isinstance(value, NullObject) else value
+    return None if is_null_or_none(value) else value.get_object()
 
 
 def _get(dictionary: DictionaryObject, key: str) -> Any:

@@ -84,10 +84,12 @@ def _measure_next_column(before: Sequence[Word], after: Sequence[Word]) -> int:
     if not (_is_prose(rows) and _is_prose(beside) and (is_tall or is_continued)):
         return 0
     gutter = min(map(gap, column))
+    # A cell may begin far below its heading, so go by the top of both columns.
+    top = max(word.y for word in [after[0], *takewhile(lambda w: gap(w) < gutter, before[::-1])])
     # In a table, other cells stand in this column or before it, but were drawn with other rows.
     # Near an article's edge, there may be a page's header or the names of authors.
     for row in _group_rows([*before, *after[len(column) :]]):
-        is_near = not is_tall or rows[-1][0].y < row[0].y < after[0].y + _MAX_INDENT * size
+        is_near = not is_tall or rows[-1][0].y < row[0].y < top + _MAX_INDENT * size
         low, high = (min(gutter, _MAX_INDENT * size), (end - start) / 2) if is_near else (gutter, 0)
         if any(low - size / 2 < gap(cell) < gutter + high + size / 2 for cell in _join_cells(row)):
             return 0

@@ -37,10 +37,6 @@ class PdfText(msgspec.Struct, frozen=True):
     num_pages_without_text: int
 
 
-_reply_decoder: msgspec.msgpack.Decoder[PdfText | str] = msgspec.msgpack.Decoder(PdfText | str)
-"""A worker replies with the text, or with the message of a `PdfError`."""
-
-
 class PdfExtractor:
     """Runs up to `MAX_WORKERS` workers at once. No caller can occupy all of them."""
 
@@ -71,9 +67,11 @@ class PdfExtractor:
 
 
 async def _ask_worker(child: ChildProcess, pdf: bytes) -> PdfText | str:
+    """Return the text, or the message of a `PdfError`."""
+    decoder: msgspec.msgpack.Decoder[PdfText | str] = msgspec.msgpack.Decoder(PdfText | str)
     try:
         await child.stream.send_all(encode((pdf, CPU_LIMIT_S), 0, FRAME_LIMITS))
-        reply, _ = await read_frame(child.read_exactly, _reply_decoder, FRAME_LIMITS)
+        reply, _ = await read_frame(child.read_exactly, decoder, FRAME_LIMITS)
     except (EOFError, OSError, trio.BrokenResourceError, WireError):
         await child.wait()
         log.info("a PDF reader gave no result: %s", child.exit_reason)

@@ -50,11 +50,6 @@ class Word(NamedTuple):
         return self.x + self.width
 
 
-def turn_upright(page: PageObject) -> Transformation:
-    """Return the rotation with which a viewer shows the page."""
-    return Transformation().rotate(-page.rotation)
-
-
 class _WordAssembler(LayoutTextAssembler):
     """Shows each word by itself, so that pypdf works out where it is."""
 
@@ -83,7 +78,7 @@ class _WordAssembler(LayoutTextAssembler):
 
 def read_words(page: PageObject) -> tuple[list[Word], str]:
     """Return the upright words in the order of drawing, and the text in other directions."""
-    assembler = _WordAssembler(form_matrix=list(turn_upright(page).ctm))
+    assembler = _WordAssembler(form_matrix=list(Transformation().rotate(-page.rotation).ctm))
     context = TextExtractionContext(page.pdf)
     with get_font_cache(page.pdf) as context.font_cache:
         interpret_content(page, assembler, context, "/Contents")

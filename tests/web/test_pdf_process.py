@@ -380,6 +380,15 @@ def test_cells_of_sentences_stay_in_their_columns(num_lines, heading_x, line):
     assert starts.pop() > 2 * len(line)
 
 
+@pytest.mark.parametrize("heights", [(40, 10), (40, 24), (10, 40)], ids=str)
+def test_tall_row_with_centered_cells_and_headings_keeps_its_columns(heights):
+    cells = [(130, 780, "Do"), (290, 780, "Do not")]
+    for x, height, word in zip((70, 250), heights, ("meal", "beer"), strict=True):
+        top = 760 - 7 * (max(heights) - height)
+        cells += [(x, top - 14 * n, f"Take it with a large {word}.") for n in range(height)]
+    assert min(line.index("beer") for line in read_lines(draw(*cells)) if "beer" in line) > 50
+
+
 def test_full_page_of_an_article_is_read_by_column_below_its_header():
     lines = [f"This is sentence {number} of the article." for number in range(60)]
     article = [(70 + 220 * (n // 30), 700 - 14 * (n % 30), line) for n, line in enumerate(lines)]
