@@ -11,6 +11,7 @@ import trio
 
 from pxd.api_types.stored import StoredModel
 from pxd.cluster.context_limits import context_limits
+from pxd.cluster.model_choice import ModelChoice
 from pxd.cluster.model_entry import Revision
 from pxd.cluster.model_spec import ModelSpec
 from pxd.control.predict import predict
@@ -51,7 +52,8 @@ class UnloadedContexts:
     async def forecast(self, models: Sequence[StoredModel]) -> dict[str, int]:
         """Return the tokens that each model would get, by name, within `MAX_WAIT_S`.
 
-        A model that does not fit now, or whose sizes are unknown, gets the planner's target.
+        A model that does not fit now gets the planner's target, or less if it would have less even
+        without the pinned models. One whose sizes are unknown gets the target.
         """
         with trio.move_on_after(MAX_WAIT_S):
             async with self._lock:
@@ -78,12 +80,18 @@ class UnloadedContexts:
         return preferred.longest_context
 
     async def _predict(self, model: StoredModel, idle: Snapshot) -> int:
-        """Return a model's context beside the pinned ones; 0 if there is nothing to plan."""
+        """Return a model's context beside the pinned ones, or else in their place; 0 if there is
+        nothing to plan."""
         options = self._cluster.options_of(model.name)
         if options.context or (spec := await self.estimate_spec(model, options.kv_bits)) is None:
             return 0
         predicted = await in_thread(predict, idle, model.name, spec, options)
-        return context_limits(predicted, idle.members).advertised
+        if predicted.pipelines or not idle.choice.names:
+            return context_limits(predicted, idle.members).advertised
+        unpinned = msgspec.structs.replace(idle, choice=ModelChoice())
+        alone = await in_thread(predict, unpinned, model.name, spec, options)
+        # The owner may make room in a way that leaves it less than all of the memory.
+        return min(context_limits(alone, idle.members).advertised, AGENT_CONTEXT)
 
     async def estimate_spec(self, model: StoredModel, kv_bits: KvBits) -> ModelSpec | None:
         """Estimate how executors would describe a model; None if no node knows its sizes."""
