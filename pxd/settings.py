@@ -55,7 +55,7 @@ FAST_PATHS: tuple[FastPathName, ...] = get_args(FastPathName)
 
 
 class NoHome(Exception):
-    """There is no home directory, but one is needed; the message says what to do."""
+    """A path needs a home or working directory that is missing; the message says what to do."""
 
 
 def default_data_dir() -> Path:
@@ -95,7 +95,10 @@ def absolute_path(path: Path) -> Path:
 
     Only the part up to the last `..` is resolved, since a link after it may be pointed elsewhere.
     """
-    path = expand_home(path).absolute()
+    try:
+        path = expand_home(path).absolute()
+    except FileNotFoundError as error:
+        raise NoHome(f"the current folder was deleted; use the full path of {path}") from error
     for prefix in (path, *path.parents):
         if prefix.name == "..":
             return prefix.resolve() / path.relative_to(prefix)

@@ -53,7 +53,7 @@ def start_service(data_dir: Path | None) -> bool:
     manager = service_manager()
     if not manager.definition.exists():
         return False
-    manager.restart()
+    manager.start()
     wait_for_service(manager, service_dir)
     return True
 

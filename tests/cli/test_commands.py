@@ -96,7 +96,7 @@ def test_a_command_starts_the_service_if_there_is_one(
     class Service:
         definition = tmp_path
 
-        def restart(self) -> None:
+        def start(self) -> None:
             write_daemon_file(default_instance, server.url)
 
     monkeypatch.delenv("PXD_DATA_DIR")
@@ -109,6 +109,14 @@ def test_a_command_starts_the_service_if_there_is_one(
 def test_status_finds_the_daemon_by_data_dir(server: LiveServer, tmp_path: Path) -> None:
     write_daemon_file(tmp_path / "anna", server.url)
     assert pxd("status", "--data-dir", str(tmp_path / "anna")).exit_code == 0
+
+
+@pytest.mark.parametrize("command", ["start", "status", "config", "join"])
+def test_relative_data_dir_in_a_deleted_folder_names_the_cause(command, tmp_path, monkeypatch):
+    (tmp_path / "gone").mkdir()
+    monkeypatch.chdir(tmp_path / "gone")
+    (tmp_path / "gone").rmdir()
+    assert "the current folder was deleted" in pxd(command, "--data-dir", "data").stderr
 
 
 def test_status_without_a_daemon_exits_1(server: LiveServer) -> None:

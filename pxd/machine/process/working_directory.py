@@ -4,7 +4,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from pxd.settings import absolute_path
+from pxd.settings import NoHome, absolute_path
 
 _PATH_VARIABLES = (
     *("PXD_DATA_DIR", "PXD_MODELS_DIR", "PXD_FILE", "HOME", "TMPDIR", "XDG_CACHE_HOME"),
@@ -27,6 +27,6 @@ def leave_working_directory() -> None:
 
 def _anchor(path: str) -> str:
     if path and not path.startswith(("/", "~", "$")):  # Libraries expand the last two.
-        with suppress(FileNotFoundError):  # The folder is gone already.
+        with suppress(NoHome):  # The folder is gone already.
             return str(absolute_path(Path(path)))
     return path

@@ -20,7 +20,7 @@ from pxd.cli.find_daemon import (
 )
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, UsageError, build_help, fail
-from pxd.settings import DEFAULT_LISTEN, DataFiles, data_dir_option, parse_endpoint
+from pxd.settings import DEFAULT_LISTEN, DataFiles, absolute_path, data_dir_option, parse_endpoint
 from pxd.text import strip_saved
 from pxd.views.formats import format_list
 
@@ -52,7 +52,7 @@ def join(
     ] = None,
     data_dir: DataDir = None,
 ) -> None:
-    root = local_data_dir(data_dir).absolute()
+    root = absolute_path(local_data_dir(data_dir))
     dir_option = data_dir_option(data_dir) if data_dir else ""
     if memory is not None:
         validate_option(root, "memory", memory)

@@ -20,7 +20,7 @@ from pxd.cli.commands.node.start_options import HIDDEN_OPTIONS, ConfigOption
 from pxd.cli.find_daemon import local_data_dir
 from pxd.cli.options import DataDir, Json, UsageError, build_help, print_json
 from pxd.cli.output import show
-from pxd.settings import SERVICE_DATA_DIR, Option, Settings, data_dir_option
+from pxd.settings import SERVICE_DATA_DIR, Option, Settings, absolute_path, data_dir_option
 from pxd.units import parse_size
 from pxd.views.formats import GIB, format_size, sanitize
 from pxd.views.tables import GREY, PIPE_WIDTH, Column, build_table
@@ -47,7 +47,7 @@ def config(
 ) -> None:
     if node is not None:
         raise UsageError("no API key may run `pxd config`; run it on that machine, without --node")
-    root = local_data_dir(data_dir).absolute()
+    root = absolute_path(local_data_dir(data_dir))
     saved = read_config(root)
     if name is not None:
         name = name.removeprefix("--")

@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -115,9 +116,12 @@ def test_systemd_install_enables_the_unit_with_the_ticket_in_an_env_file(
     assert "sudo loginctl enable-linger" in manager.install(["/opt/pxd", "start"], None)
     assert TICKET in environment.read_text()
 
-    script("systemctl", "case $* in *restart*) exit 1 ;; esac")
+    manager.start()
+    assert calls(tmp_path)[-1] == "systemctl --user start pxd"
+
+    script("systemctl", "case $* in *start*) exit 1 ;; esac")
     with pytest.raises(CommandError, match="journalctl"):
-        manager.restart()
+        manager.start()
     manager.uninstall()
     assert not manager.definition.exists()
 
@@ -165,6 +169,17 @@ def test_launchd_install_bootstraps_a_system_job_and_uninstall_removes_it(
     script("sudo", "echo 'anna is not in the sudoers file' >&2; exit 1")
     with pytest.raises(CommandError, match=r"pxd start --detach.*sudoers"):
         manager.install(["/opt/pxd", "start"], None)
+
+
+def test_commands_that_start_a_launchd_job_at_once_load_it_once(script, tmp_path):
+    script("launchctl", LAUNCHCTL)
+    script("sudo", 'shift 2; exec "$@"')
+    Launchd(tmp_path).definition.touch()
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(Launchd.start, [Launchd(tmp_path) for _ in range(4)]))
+    assert [call.split()[1] for call in calls(tmp_path) if call.startswith("launchctl boot")] == [
+        "bootstrap"
+    ]
 
 
 @pytest.mark.parametrize("groups", [["render", "video"], ["video"], []], ids=str)
