@@ -135,7 +135,7 @@ def test_a_first_install_replaces_no_foreign_file(name: str, tmp_path: Path) -> 
         (("535.230.02", "6.1"), ["cpu torch"], "Only GGUF models run on the GPU"),
         (("580.95.05", "8.6", "7.0"), ["cu130 torch"], "run only GGUF models"),
         (("580.95.05", "7.0", "6.1"), ["cpu torch"], "GPUs before Turing"),
-        (("580.95.05", "12.0", "6.1"), ["cu130 torch"], "run only GGUF models"),
+        (("580.95.05", "12.0", "6.1"), ["cu130 torch"], "are not used"),
         (("570.133.07", "12.0"), ["cpu torch"], "580 or later, not 570"),
         (("550.54", "8.6"), ["cpu torch"], "580 or later, not 550"),
         (("515.65", "8.6"), ["cpu torch"], "525 or later, not 515"),

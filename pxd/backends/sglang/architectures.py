@@ -15,7 +15,7 @@ from pxd.backends.sglang import patches
 from pxd.backends.sglang.added_stages import with_stages
 from pxd.backends.sglang.required_release import check_version
 from pxd.executors.protocol import ExecutorError, ModelRefused
-from pxd.machine import hardware
+from pxd.machine import hardware, nvidia
 from pxd.machine.process.lean_imports import import_quickly
 from pxd.model_options import ModelVariant
 from pxd.models.config import Config, read_json
@@ -141,7 +141,9 @@ def _is_fp8(quantization: Config) -> bool:
 
 def _check_quantized_experts(config: Config, quantization: Config) -> None:
     """Refuse experts for which SGLang has no kernel on this machine's GPUs."""
-    oldest_gpu = min(hardware.nvidia_capabilities(), default=math.inf)
+    # A card before Turing runs only GGUF files, so SGLang needs no kernel for it.
+    usable = (level for level in hardware.nvidia_capabilities() if level >= nvidia.TURING)
+    oldest_gpu = min(usable, default=math.inf)
     if _is_fp8(quantization):
         # On older GPUs, SGLang falls back to Marlin's kernels only for dense layers.
         if oldest_gpu < 8.9:

@@ -234,6 +234,14 @@ def test_fp8_experts_are_refused_on_ampere(tmp_path: Path, monkeypatch: pytest.M
         describe_module.describe(published("minimax-m2.7", tmp_path))
 
 
+@pytest.mark.usefixtures("installed")
+def test_a_card_before_turing_takes_no_experts_from_a_new_one(tmp_path, monkeypatch):
+    monkeypatch.setattr("pxd.machine.hardware.nvidia_capabilities", lambda: [6.1, 8.9])
+    path = published("minimax-m2.7", tmp_path)
+    config = read_config(path, describe_index(path), DEFAULT_VARIANT)
+    assert config["quantization_config"]["quant_method"] == "fp8"
+
+
 PACKED = {"quant_method": "compressed-tensors", "format": "pack-quantized"}
 NVFP4 = {"quant_method": "modelopt", "quant_algo": "NVFP4"}
 
