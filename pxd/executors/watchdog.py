@@ -54,14 +54,15 @@ class LoadWatch:
         self._progress(done + (1 - done) * self._done_before_engine)
 
     def _measure(self) -> _Counts:
-        with suppress(psutil.Error, OSError):
+        counts = _Counts()
+        # macOS has no `io_counters`, nor has a Linux kernel without I/O accounting.
+        with suppress(psutil.Error, OSError, AttributeError):
             process = psutil.Process(self._pid)
             memory = process.memory_info()
-            if not psutil.LINUX:
-                return _Counts(resident=memory.rss, mapped=memory.rss)
+            counts = _Counts(resident=memory.rss, mapped=memory.rss)
             io = process.io_counters()
-            return _Counts(memory.rss, memory.shared, io.read_bytes, io.read_chars)
-        return _Counts()
+            counts = _Counts(memory.rss, memory.shared, io.read_bytes, io.read_chars)
+        return counts
 
     def poll_progress(self) -> bool:
         """Return whether the worker has got further, and if so, report about how far it is."""

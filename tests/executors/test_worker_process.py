@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -17,6 +18,7 @@ import trio
 import trio.testing
 
 from pxd.executors.protocol import ExecutorDied, ExecutorError, LoadSpec
+from pxd.executors.watchdog import LoadWatch
 from pxd.executors.worker_process import WorkerExecutor, open_executor
 from pxd.machine.process import scratch
 from pxd.machine.process.child_process import worker_environment
@@ -325,6 +327,16 @@ async def test_silent_load_lives_while_it_works_and_its_bar_counts_only_reads(pa
     assert len(fractions) > 1
     is_only_resident = path == "/prefault" and sys.platform == "linux"
     assert fractions[-1] < 0.1 if is_only_resident else fractions[-1] > 0.8
+
+
+def test_a_load_is_watched_on_a_kernel_without_io_accounting(monkeypatch):
+    memory = SimpleNamespace(rss=0, shared=0)
+    monkeypatch.setattr(psutil, "Process", lambda _: SimpleNamespace(memory_info=lambda: memory))
+    fractions = []
+    watch = LoadWatch(os.getpid(), 100 << 20, fractions.append)
+    memory.rss = 50 << 20
+    assert watch.poll_progress()
+    assert fractions == [0.45]
 
 
 async def test_a_step_that_takes_far_longer_than_others_is_a_hang() -> None:
