@@ -18,6 +18,7 @@ class Evaluation:
         self.scheduler = make(kv_tokens, shares_blocks=True, **options)
         self.pipeline = SharingPipeline(kv_tokens // BLOCK_TOKENS)
         self.numbers = itertools.count()
+        self.progress = []
 
     def run(self, *prompts, num_top=1, max_new=1, **more):
         """Score prompts together. Returns how many tokens were computed, and how many scored."""
@@ -36,6 +37,7 @@ class Evaluation:
             num_scored += step.num_scored
             for result in self.scheduler.step_done(step.number, self.pipeline.run(step)):
                 scores[result.request_id] += zip(result.tokens, result.logprobs, strict=True)
+            self.progress += map(self.scheduler.num_prefilled_tokens, asked)
         for number, prompt in asked.items():
             expected = [(prompt[end - 1], score(prompt[:end])) for end in range(2, len(prompt) + 1)]
             assert scores[number][: len(expected)] == expected
@@ -73,7 +75,10 @@ def test_scores_without_their_kv_cost_only_a_prefill():
     evaluation = Evaluation(kv_tokens=4 * BLOCK_TOKENS)
     evaluation.run(EXAMPLES)
     evaluation.run([*range(1000, 1250)])
+    assert not any(evaluation.progress)
     assert evaluation.run(EXAMPLES) == (len(EXAMPLES), 2)
+    # The ingress gets no token meanwhile, so it must hear that the prefill advances.
+    assert max(evaluation.progress) == len(EXAMPLES) - 2
 
 
 def test_a_full_cache_forgets_the_scores_that_were_used_longest_ago(monkeypatch):

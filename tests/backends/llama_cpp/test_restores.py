@@ -9,6 +9,8 @@ from tests.support.markers import extended_except
 pytest.importorskip("llama_cpp")
 
 from pxd.model_options import ModelVariant
+from pxd.request_options import SamplingParams, Score
+from pxd.scheduler.blocks import round_down_to_blocks
 from tests.backends.llama_cpp.answers import load_for_restores, message
 from tests.backends.llama_cpp.tiny import FAMILIES, short_window, tiny_gguf
 from tests.backends.restores import check_restores
@@ -41,6 +43,32 @@ def test_restored_state_matches_recomputed_output_whole_and_split(
         for bounds in ((0, LAYERS), (0, 4, 8, LAYERS))
     )
     assert split == whole
+
+
+@pytest.mark.parametrize("bounds", [(0, LAYERS), (0, 4, 8, LAYERS)], ids=["whole", "split"])
+def test_a_hybrid_model_scores_a_shared_prefix_from_a_checkpoint(tmp_path, bounds):
+    pipeline = load_for_restores(model("qwen35", tmp_path), bounds)
+    examples = message(0, 200)
+    questions = [message(seed, 20) for seed in (1, 2)]
+    prompts = [[*examples, *question, choice, 7] for question in questions for choice in (3, 4, 5)]
+
+    def score(prompt):
+        first, *rest = prompt
+        scoring = {"sampling": SamplingParams(logprobs=1), "task": Score(tuple(rest))}
+        [answer] = pipeline.run([[first]], len(rest), **scoring)
+        assert answer.tokens == rest
+        return answer
+
+    pipeline.start()
+    answers = [score(prompt) for prompt in prompts]
+    # The second prompt shows what is shared, and the fourth that the question is not.
+    resumed = [answer.cached >= round_down_to_blocks(len(examples)) for answer in answers]
+    assert resumed == [False, False, True, False, True, True]
+    for prompt, answer in zip(prompts, answers, strict=True):
+        pipeline.start()
+        fresh = score(prompt)
+        assert not fresh.cached
+        assert answer.logprobs == pytest.approx(fresh.logprobs, abs=0.01)
 
 
 @pytest.mark.parametrize("snapshots", [0, 3])
