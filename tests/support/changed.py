@@ -15,6 +15,7 @@ ALWAYS = "test_*.py"
 """The tests of the architecture and the pages, which any file can break."""
 
 _ENGINE = "backends/contract backends/test_*.py"
+_SCHEDULED = "worker backends/llama_cpp/test_restores.py backends/llama_cpp/test_run_ahead.py"
 _NODES = "serving simulation e2e/test_cluster.py e2e/test_restarts.py"
 _PROCESSES = "executors e2e/test_default_options.py e2e/test_devices.py e2e/test_fallbacks.py"
 _CLIENTS = "cli e2e/test_cluster.py e2e/test_team.py e2e/test_variants.py"
@@ -27,7 +28,7 @@ TABLE = {
     "pxd/backends/sglang/": "",  # `scripts/check sglang` has the rest.
     "pxd/worker/": f"backends {_PROCESSES}",
     "pxd/executors/ pxd/machine/": f"{_PROCESSES} worker daemon doctor e2e/test_as_mac.py",
-    "pxd/scheduler/ pxd/pipeline/": f"{_NODES} {_ENGINE} worker e2e/test_lapses.py",
+    "pxd/scheduler/ pxd/pipeline/": f"{_NODES} {_ENGINE} {_SCHEDULED} e2e/test_lapses.py",
     "pxd/serving/ pxd/stages/": f"{_NODES} api e2e/test_fallbacks.py e2e/test_lapses.py",
     "pxd/control/ pxd/planning/": f"{_NODES} control e2e/test_households.py",
     "pxd/cluster/": f"{_NODES} {_NETWORK} control admin e2e/test_upgrade.py",

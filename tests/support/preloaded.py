@@ -30,7 +30,6 @@ FORKED = {
     "pxd.chat.tokenization.chat_worker": "mlx",
     "tests.e2e.reference": "mlx",
     "tests.executors.fake_worker": "mlx",
-    "tests.backends.toy.group_worker": "mlx",
     "tests.support.tiny_models": "mlx",
     "tests.support.without_torch": "mlx",
 }
