@@ -7,7 +7,7 @@ A full table evicts emptied entries first, and then the oldest.
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
-from itertools import accumulate
+from itertools import accumulate, chain
 from typing import Annotated, Any, Literal, get_args, get_type_hints
 
 import msgspec
@@ -303,13 +303,18 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
     def list_sharing(self, name: str) -> list[str]:
         """List the models whose load can serve a name, its own model first."""
         model = self.model_of(name)
-        entry = self.entry_of(model)
-        if entry is None or entry.served != entry.pulled:
-            return [model]
-        wanted = self.for_model(model).load_values
-        twins = self.list_twins(entry.weights, has_modelfile=entry.has_modelfile)
-        others = (twin for twin in twins if self.for_model(twin).load_values == wanted)
-        return list(dict.fromkeys((model, *others)))
+        return self._sharing.get(model, [model])
+
+    @cached_property
+    def _sharing(self) -> dict[str, list[str]]:
+        """Is computed once, as each request and each status asks for it."""
+        values = {name: self.for_model(name).load_values for name in self.sources}
+        sharing = {}
+        for entry in chain.from_iterable(self._entries_by_weights.values()):
+            twins = self.list_twins(entry.weights, has_modelfile=entry.has_modelfile)
+            others = (twin for twin in twins if values[twin] == values[entry.name])
+            sharing[entry.name] = list(dict.fromkeys((entry.name, *others)))
+        return sharing
 
     def with_choice(
         self, now: float, choice: ModelChoice, named: str = "", *, only: bool = False
@@ -508,9 +513,10 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         """
         stamp = next_stamp(now, self.all_entries)
         entries = (AliasEntry(stamp, alias, target) for alias, target in aliases.items())
-        table = self._with_changes(stamp, model, values, entries)
+        own = {field: values[field] for field in values if field not in LOAD_FIELDS}
+        table = self._with_changes(stamp, model, own, entries)
         if shared := {field: values[field] for field in LOAD_FIELDS if field in values}:
-            for other in self.list_sharing(model)[1:]:
+            for other in self.list_sharing(model):
                 table = table._with_changes(stamp, other, shared, ())
         return table
 
@@ -537,9 +543,12 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
     def without_variant(self, now: float, name: str) -> "SettingsTable":
         """Return the table without a variant, its settings, its aliases and its pin."""
         table = self.with_changes(now, name, {}, dict.fromkeys(self.aliases_of(name), ""))
-        if name in (*self.pinned.names, *self.pinned.outgoing):
-            table = table.with_choice(now, unpin_model(self.pinned, name), name)
-        return table.with_variant(now, name, "", None, ModelSettings())
+        return table.without_pin(now, name).with_variant(now, name, "", None, ModelSettings())
+
+    def without_pin(self, now: float, name: str) -> "SettingsTable":
+        if name not in (*self.pinned.names, *self.pinned.outgoing):
+            return self
+        return self.with_choice(now, unpin_model(self.pinned, name), name)
 
     def _with_changes(
         self, stamp: int, model: str, values: Mapping[str, Any], aliases: Iterable[AliasEntry]

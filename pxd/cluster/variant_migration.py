@@ -4,7 +4,13 @@ from msgspec.structs import replace
 
 from pxd.bounds import MAX_COUNT
 from pxd.cluster.model_entry import ModelEntry
-from pxd.cluster.model_settings import LOAD_FIELDS, ModelSettings, SettingsEntry, SettingsTable
+from pxd.cluster.model_settings import (
+    LOAD_FIELDS,
+    MAX_CONFIGURED,
+    ModelSettings,
+    SettingsEntry,
+    SettingsTable,
+)
 
 
 def migrate_variants(table: SettingsTable) -> SettingsTable:
@@ -17,6 +23,8 @@ def migrate_variants(table: SettingsTable) -> SettingsTable:
         model = table.entry_of(alias.model)
         if not (alias.variant and origin and model and alias.name in table.variants):
             continue
+        if not model.current or len(table.sources) > MAX_CONFIGURED:
+            continue  # It stays a variant, rather than evict a model.
         name = alias.name
         old = table.entry_of(name) or ModelEntry(stamp=0, name=name)
         stamps = (entry.stamp for entry in table.entries if entry.model == name)
@@ -36,5 +44,28 @@ def migrate_variants(table: SettingsTable) -> SettingsTable:
             aliases=(replace(alias, stamp=stamp, model=name),),
             names=(entry.with_claim(origin.node, stamp) if origin.node else entry,),
         )
-        table = table.merge(migrated) if model.current else table
+        table = table.merge(migrated)
     return table
+
+
+def merge_migrated(ours: SettingsTable, theirs: SettingsTable, max_stamp: int) -> SettingsTable:
+    """Merge the tables of two members, of which one may have migrated a variant that the other had
+    removed or replaced before. That model goes too, as its files have another's Modelfile."""
+    models = {alias.key: alias.model for alias in ours.merge(theirs, max_stamp).aliases}
+
+    def without_outdated(table: SettingsTable) -> SettingsTable:
+        outdated = {
+            alias.name
+            for alias in table.aliases
+            if alias.variant and alias.variant.ollama and alias.model == alias.name
+            if models.get(alias.key) != alias.model
+        }
+        names = tuple(
+            replace(entry, stamp=min(entry.stamp + 1, MAX_COUNT), current="", next="")
+            if entry.current and entry.name in outdated
+            else entry
+            for entry in table.names
+        )
+        return replace(table, names=names)
+
+    return without_outdated(ours).merge(without_outdated(theirs), max_stamp)

@@ -52,7 +52,8 @@ _OLLAMA_BLOB = re.compile(r".*/blobs/sha256-[0-9a-f]{64}")
 _NAME_IN_HEADER = re.compile(r"^# FROM (\S{1,200})$", re.MULTILINE)
 """`ollama show --modelfile` writes the model's name only into a comment."""
 _MAX_REFUSALS = 20
-_FIRST_WORD = re.compile(r"[ \t]*([^ \t]*)[ \t]*(.*)", re.DOTALL)
+_FIRST_WORD = re.compile(r"\s*(\S*)\s*(.*)", re.DOTALL)
+"""Text from a web page has no-break spaces."""
 
 
 class Parameters(NamedTuple):

@@ -17,6 +17,7 @@ from pxd.bounds import MAX_COUNT, MAX_NAME
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_entry import ModelEntry, Phase, Share
 from pxd.cluster.model_names import (
+    full_name,
     is_ollama_source,
     is_same_source,
     join_adapter,
@@ -225,10 +226,12 @@ class Pulls:
         entry = self._cluster.model_settings.entry_of(name)
         copies = filter(None, map(self._disk.copies.get, entry.revisions if entry else ()))
         # Two names may point to the same files, which each has from a path of its own.
-        others = {other.source for other in self._cluster.model_settings.names if other != entry}
+        others = {each.source for each in self._cluster.model_settings.names if each.name != name}
         for copy in copies:
-            if entry and entry.source and copy.local_source:
-                return entry.source if copy.local_source in others else copy.local_source
+            if entry and entry.source and (path := copy.local_source):
+                is_namesake = full_name(path) == full_name(entry.source)
+                is_foreign = path in others or (entry.has_modelfile and not is_namesake)
+                return entry.source if is_foreign else path
         return ""
 
     async def _source_to_reread(self, name: str, requested: str, request: Request) -> str:

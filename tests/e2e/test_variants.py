@@ -119,7 +119,13 @@ def test_set_show_cp_and_rm(anna: Daemon, tmp_path: Path) -> None:
     run(anna, "cp", "red", "pink")
     run(anna, "set", "pink", "--alias", "rose")
     run(anna, "set", "rose", "--stop", "2", "--reasoning", "off")
-    assert "`pxd set demo --context`" in anna.pxd("set", "pink", "--context", "512").stderr
+    assert "changes demo too" in run(anna, "set", "pink", "--context", "256")
+    run(anna, "cp", "red", "plain")
+    run(anna, "set", "plain", "--unset", "all")
+    assert [model["context"] for model in anna.status()["models"]] == [256]
+    run(anna, "set", "plain", "--unset", "context")
+    assert "256" not in run(anna, "show", "demo")
+    run(anna, "rm", "plain")
     assert "pxd rm red" in anna.pxd("set", "demo", "--alias", "red").stderr
     assert "name of a model" in anna.pxd("cp", "red", "demo").stderr
     (tmp_path / "Modelfile").write_text(printed := run(anna, "show", "pink", "--modelfile"))
@@ -236,6 +242,14 @@ def test_only_the_owners_apps_see_ollamas_models(tmp_path: Path, demo_gguf: str)
         assert "pirate" not in post(node, "/api/embed", model="pirat", input="a").text
         assert post(node, "/cluster/models/show", keys[1], model="terse").status_code == 404
 
+        # The owner's use of Ollama's ben/demo takes nothing from a key to which that means demo.
+        namesake = write_ollama(store, Path(demo_gguf), "namesake")
+        (namesake.parents[2] / "ben").mkdir()
+        namesake.parent.rename(namesake.parents[2] / "ben/demo")
+        key = create_key(node, "ben", "--models", "ben/demo")
+        assert chat(node, "ben/demo").json()["model"] == "ben/demo"
+        assert chat(node, "ben/demo", key).json()["model"] == "demo"
+
         run(node, "pull", "terse")
         assert [chat(node, name, keys[0]).status_code for name in ("pirate", "terse")] == [404, 200]
         write_ollama(store, Path(demo_gguf), "terse", system="Be new.")
@@ -248,6 +262,9 @@ def test_only_the_owners_apps_see_ollamas_models(tmp_path: Path, demo_gguf: str)
         run(node, "set", "bare", "--context", "512")
         assert "Be pirate." in prompt_of(node, "pirate")
         models = [(model["name"], model["context"]) for model in node.status()["models"]]
-        assert models == [("terse", 512)]
+        assert [model for model in models if model[0] != "demo"] == [("terse", 512)]
+        run(node, "rm", "terse")
+        assert node.status()["pinned"] == []
+        assert "Be pirate." in prompt_of(node, "pirate")
     finally:
         node.end()

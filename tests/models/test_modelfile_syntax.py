@@ -92,3 +92,8 @@ def test_any_text_reads_back_or_is_inherited(system: str, message: str, stop: st
     assert all(value in (wanted, None) for value, wanted in zip(actual, expected, strict=True))
     assert read.base == ("own" if None in actual else "base")
     assert read.parameters["top_k"] == 3
+
+
+def test_no_break_spaces_separate_words():
+    pasted = '\xa0FROM\xa0demo\nPARAMETER\xa0top_k\xa03\nSYSTEM\xa0"Be brief."\n'
+    assert parse_modelfile(pasted) == parse_modelfile(pasted.replace("\xa0", " "))

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.api_types.operations import VariantDefinition
@@ -228,3 +229,42 @@ async def test_an_unpulled_model_is_never_the_default(clock: MockClock, home: Ho
     assert default_model(home.anna.cluster) != "default"
     await home.anna.pull("default")
     assert default_model(home.anna.cluster) == "default"
+
+
+async def test_rm_takes_the_pin_of_a_created_name_along(clock: MockClock, home: Home):
+    anna = home.anna
+    file = write_gguf(home.root / "files/tuned.gguf")
+    await anna.variants.create("tutor", VariantDefinition(base=str(file)))
+    await anna.change_model_settings(lambda table: table.with_choice(1, ModelChoice(("tutor",))))
+    await anna.remover.remove("tutor")
+    assert (models(anna), anna.table.pinned.names) == (set(), ())
+
+
+async def test_a_name_created_from_its_unpulled_self_is_public(clock: MockClock, home: Home):
+    add_to_ollama(home, "pirate")
+    await home.anna.variants.create("pirate", VariantDefinition(base="pirate", system="Arr."))
+    assert not home.anna.table.private_names
+    assert home.anna.table.for_model("pirate").system == "Arr."
+
+
+async def test_a_name_never_reads_the_manifest_of_its_former_copy(clock: MockClock, home: Home):
+    anna = home.anna
+    for name in ("pirate", "copy"):
+        add_to_ollama(home, name, system="Arr.")
+        await anna.pull(name)
+    await anna.variants.create("copy", VariantDefinition(base="demo"))
+    add_to_ollama(home, "copy", "b", system="No.")
+    await anna.pull("pirate")
+    assert anna.table.entry_of("pirate").pulled == anna.table.revision_of("pirate")
+    assert await system_of(anna, "pirate") == "Arr."
+
+
+async def test_a_sibling_that_fell_back_to_other_weights_does_not_serve(
+    clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch
+):
+    await pull_three(home)
+    record = home.anna.cluster.record
+    [bare] = (copy for copy in record.models if copy.name == "bare")
+    old = replace(record, models=(replace(bare, revision="earlier", is_fallback=True),))
+    monkeypatch.setattr(home.ben.cluster, "live_records", lambda: [old])
+    assert await home.ben.manager.loads.resolve("terse") is None

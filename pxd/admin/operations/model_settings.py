@@ -22,6 +22,7 @@ from pxd.cluster.aliases import ALIAS_PATTERN
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_names import suggest_names
 from pxd.cluster.model_settings import (
+    FIELDS,
     LOAD_FIELDS,
     ModelSettings,
     NamedVariant,
@@ -181,27 +182,34 @@ class SettingsManager:
         variant = self.find_variant(requested_name)
         name = variant.name if variant else self._resolve_model(requested_name)
         values = parse_settings(values)
-        if variant:
-            values = _keep_request_settings(variant, values)
+        model = self.table.model_of(name)
+        if variant and values.keys() == FIELDS.keys():
+            # `--unset all` makes it like its model, and does not reset that too.
+            unset = {field for field in LOAD_FIELDS if values[field] is None}
+            values = {field: value for field, value in values.items() if field not in unset}
         if aliases and name in self.table.private_names:
             remedy = f"`pxd pull {shlex.quote(name)}` first"
             raise ChoiceError("bad_alias", f"only a model that was pulled has aliases; {remedy}")
         # The new model of each alias. An empty name removes the alias.
         targets = {self._find_alias_of(name, alias): "" for alias in removed}
         targets |= {self._check_new_alias(alias): name for alias in aliases}
-        note, costs = await self._check_options(find_load(self._cluster, name) or name, values)
+        note, costs = await self._check_options(find_load(self._cluster, name) or model, values)
         # Tell the user which aliases are taken from other models. An unused one resolves to itself.
         moved = {}
         for alias in aliases:
             old_target = self.follow_alias(alias)
             if old_target not in (alias, name):
                 moved[alias] = old_target
-        old_options = self.table.for_model(name).options
+        old = self.table.for_model(model)
+        others = set(self.table.list_sharing(name)) - {name} - self.table.private_names
         confirmations = await self.store(name, values, targets)
-        settings = self.table.for_model(name)
-        undo = format_undo(name, old_options, settings.options)
+        shared = self.table.for_model(model).load_values
+        settings = msgspec.structs.replace(self.table.for_model(name), **shared)
+        undo = format_undo(name, old.options, settings.options)
+        if others and shared != old.load_values:
+            costs = f"The load is shared, so this changes {', '.join(sorted(others))} too.\n{costs}"
         return SettingsChange(
-            name, settings, self.aliases_of(name), moved, confirmations, note, costs, undo
+            name, settings, self.aliases_of(name), moved, confirmations, note, costs.strip(), undo
         )
 
     async def _check_options(self, name: str, values: Mapping[str, Any]) -> tuple[str, str]:
@@ -287,19 +295,6 @@ class SettingsManager:
                 "bad_alias", f"{alias} already refers to the model {model}; choose another"
             )
         return alias
-
-
-def _keep_request_settings(variant: NamedVariant, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Refuse settings that decide a load. Unsetting those, as `--unset all` does, is harmless."""
-    for field in LOAD_FIELDS:
-        if values.get(field) is not None:
-            option = f"--{field.replace('_', '-')}"
-            raise ChoiceError(
-                "bad_setting",
-                f"{variant.name} is a variant, and shares {option} with its model: "
-                f"`pxd set {shlex.quote(variant.model)} {option}`",
-            )
-    return {field: value for field, value in values.items() if field not in LOAD_FIELDS}
 
 
 def parse_settings(values: Mapping[str, Any]) -> dict[str, Any]:

@@ -96,6 +96,9 @@ class ModelRemover:
         if name == DEMO_MODEL:
             raise ChoiceError("bad_model", f"{name} is built in and cannot be removed")
         self._variants.refuse_if_followed(name)
+        entry = cluster.model_settings.entry_of(name)
+        if entry and entry.has_modelfile and name in cluster.model_settings.pinned.names:
+            await self._variants.unpin(name)  # As with a variant, and as in Ollama.
         self._refuse_if_pinned(name)
         await self._unload(name)
         self._variants.refuse_if_followed(name)  # One may have been created meanwhile.

@@ -46,6 +46,7 @@ from pxd.cluster.api_keys import ApiKey, ApiKeyList, ApiKeyTable
 from pxd.cluster.bans import Ban, BanList, BanTable
 from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.model_settings import SettingsTable
+from pxd.cluster.variant_migration import merge_migrated
 from pxd.identity import ClusterId, IdentityError, Key, Keyring, Ticket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster_state.changes import (
@@ -453,7 +454,7 @@ class ReplicatedState:
             self._refuse_unless_member(peer)
             self._adopt_changes(state.changes)
             settings = self._cluster.model_settings
-            await self._adopt_settings(settings.merge(state.model_settings, max_stamp))
+            await self._adopt_settings(merge_migrated(settings, state.model_settings, max_stamp))
             if ring.generation <= max_stamp and self.ring.is_superseded_by(ring):
                 await self._adopt_keyring(ring)
                 log.warning("the cluster key was replaced by %s", peer)

@@ -98,6 +98,8 @@ class Variants:
         is_fetching = False
         if base:
             await check_context(base.model, self._table.revision_of(base.model))
+            if base.model == name and name in self._table.private_names:
+                await self._manager.pull(name)  # Keys may use every name that was created.
         elif may_pull:
             save(self._table, blank)  # What cannot be stored is refused before any file changes.
             pull = await self._manager.pull(
@@ -189,6 +191,11 @@ class Variants:
             lambda table: table.without_variant(self._cluster.now(), variant.name)
         )
         return RemovedModel(model=variant.name, aliases=aliases, variant_of=variant.model)
+
+    async def unpin(self, name: str) -> None:
+        await self._replicated_state.change_model_settings(
+            lambda table: table.without_pin(self._cluster.now(), name)
+        )
 
     def refuse_if_followed(self, model: str) -> None:
         """Make sure that no variant needs a model which is about to be removed."""

@@ -69,8 +69,7 @@ async def _choose_default(request: Request, daemon: Daemon, capability: str) -> 
     table = daemon.model_settings.table
     names = []
     if caller.key is not None and caller.key.models:
-        status = daemon.status()
-        names = [name for name in _list_allowed(caller.key, status) if name not in status.private]
+        names = _list_allowed(caller.key, daemon.status())
         if not names:
             raise _not_allowed_error(caller.key)
     elif not (table.variants or any(entry.has_modelfile for entry in table.names)):
@@ -172,6 +171,8 @@ def _match_name(name: str, status: ClusterStatus) -> str | None:
 
 
 def _map_names_to_sources(status: ClusterStatus) -> dict[str, str]:
-    """Map the name of each model to its source, even if its machines are away."""
+    """Map the name of each model to its source, even if its machines are away. A private name is
+    left out, so that the owner's use of it does not change what a key's names mean."""
     stored = {model.name: model.source for model in status.stored}
-    return status.offline_models | stored | {model.name: model.source for model in status.models}
+    sources = status.offline_models | stored | {model.name: model.source for model in status.models}
+    return {name: source for name, source in sources.items() if name not in status.private}

@@ -74,14 +74,11 @@ def describe_model_changes(before: SettingsTable, after: SettingsTable) -> Itera
     yield from (f"unpinned {name}" for name in old_pins if name not in new_pins)
     for name in sorted(before.variants.keys() | after.variants.keys()):
         variant = after.variants.get(name)
-        earlier = before.variants.get(name)
+        was = before.model_of(name), before.defaults_of(name)
         if variant is None:
             if name not in after.sources:
                 yield f"removed the variant {name}"
-        elif not earlier or (earlier.model, before.defaults_of(name)) != (
-            variant.model,
-            after.defaults_of(name),
-        ):
+        elif was != (variant.model, after.defaults_of(name)):
             yield f"made {name} a variant of {variant.model}"
     for model in after.models:
         if model in after.private_names or (model in before.variants) != (model in after.variants):

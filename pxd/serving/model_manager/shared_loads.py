@@ -12,6 +12,7 @@ import trio
 from pxd.cluster.aliases import OllamaOrigin, Variant
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_settings import NamedVariant
+from pxd.cluster.partial_copies import find_fallback
 from pxd.models.config import read_text
 from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import is_gguf
@@ -25,21 +26,24 @@ DEMAND_S = 2.0
 FILES_TIMEOUT_S = 60.0
 
 
+def can_serve(cluster: Cluster, load: str, name: str) -> bool:
+    """Whether the model `load` has the weights and load settings of a name."""
+    table = cluster.model_settings
+    if load == table.model_of(name):
+        return True
+    entry = table.entry_of(load) if load in table.list_sharing(name) else None
+    # While machines are away, it may have fallen back to other weights.
+    return entry is not None and not find_fallback(entry, cluster.live_records())
+
+
 def find_load(cluster: Cluster, name: str) -> str:
     """Return the model that is loaded, or about to be, for a name; empty if there is none."""
-    sharing = cluster.model_settings.list_sharing(name)
-    uses = cluster.model_uses()
-    wanted = [model for model in cluster.choice.names if model in sharing]
-    for model in sorted(sharing):  # All members choose alike, so a second load goes idle.
-        planned = cluster.get_model_plan(model)
-        if (planned and planned.state != "stopped") or (model in uses and uses[model].waiting):
-            wanted.append(model)
-    for model in wanted:
-        # While machines are away, another name may have fallen back to other weights.
-        revision = cluster.model_settings.revision_of(model)
-        if model == sharing[0] or cluster.effective_settings.is_current(model, revision):
-            return model
-    return ""
+    planned = cluster.plan.models if cluster.plan else ()
+    wanted = {model.name for model in planned if model.state != "stopped"}
+    wanted.update(model for model, use in cluster.model_uses().items() if use.waiting)
+    # All members choose alike, so a second load goes idle.
+    loads = (*cluster.choice.names, *sorted(wanted))
+    return next((load for load in loads if can_serve(cluster, load, name)), "")
 
 
 class SharedLoads:
@@ -47,6 +51,8 @@ class SharedLoads:
         self._cluster = cluster
         self._store = store
         self._chosen_at: dict[str, float] = {}
+        self._origins: dict[str, tuple[str, OllamaOrigin | None]] = {}
+        """By model: a revision, and what `_read_origin` gave for it."""
 
     def _choose(self, name: str) -> str:
         cluster = self._cluster
@@ -60,7 +66,7 @@ class SharedLoads:
             return now > self._chosen_at.get(model, -math.inf) + DEMAND_S, model not in listed
 
         if not (load := find_load(cluster, name)):
-            load = min(sharing, key=rank)
+            load = min((model for model in sharing if can_serve(cluster, model, name)), key=rank)
             if rank(load)[0]:
                 self._chosen_at[load] = now
         return load
@@ -74,7 +80,11 @@ class SharedLoads:
         load = self._choose(name)
         defaults = variant.defaults
         if load != variant.model and not defaults.ollama:
-            origin = await self._read_origin(variant.model, table.revision_of(variant.model))
+            revision = table.revision_of(variant.model)
+            known, origin = self._origins.get(variant.model, ("", None))
+            if known != revision:
+                origin = await self._read_origin(variant.model, revision)
+                self._origins[variant.model] = revision, origin
             defaults = defaults.over(Variant(ollama=origin))
         is_plain = load == name and defaults == Variant()
         return None if is_plain else NamedVariant(name, load, variant.settings, defaults)

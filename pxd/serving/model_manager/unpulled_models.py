@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 import trio
 
 from pxd.cluster.model_choice import ChoiceError
-from pxd.cluster.model_names import normalize_model_name
 from pxd.cluster.models_on_disk import ModelOnDisk
 from pxd.models.catalog import match_model_name
 from pxd.models.config import ModelConfig
@@ -91,13 +90,8 @@ class UnpulledModels:
     async def _scan(self, only: str) -> list[OllamaModel]:
         models: list[OllamaModel] = []
         with trio.move_on_after(SCAN_TIMEOUT_S):
-            models = await in_thread(ollama_models.list_ollama_models)
-        wanted = normalize_model_name(only).lower()
-        return [
-            model
-            for model in models
-            if wanted in ("", model.name.lower()) and not self._find_known(model.name)
-        ]
+            models = await in_thread(ollama_models.list_ollama_models, only)
+        return [model for model in models if not self._find_known(model.name)]
 
     def _summarize(self, models: list[OllamaModel]) -> list[OllamaModel]:
         """Read the headers that are new, and return the models that pxd can read. Blocks."""

@@ -42,6 +42,7 @@ from pxd.request_options import MAX_PROMPT_LOGPROBS, Task
 from pxd.scheduler.background import name_quota_holder
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.metrics import Metrics
+from pxd.serving.model_manager.shared_loads import can_serve
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.model_state.context_causes import explain_too_long
 from pxd.serving.model_state.usual_model import (
@@ -290,10 +291,9 @@ class ChatIngress:
         tenant: str,
     ) -> PreparedRequest:
         """Fill in a request's defaults, validate it, and tokenize its prompt."""
-        table = self.cluster.model_settings
-        if generation.variant and model.name not in table.list_sharing(generation.variant.name):
+        if generation.variant and not can_serve(self.cluster, model.name, generation.variant.name):
             raise NotReady(f"{generation.variant.name} needs another load by now; try again")
-        settings = choose_settings(table, model.name, generation)
+        settings = choose_settings(self.cluster.model_settings, model.name, generation)
         vocabulary = apply_variant(tokenizer.vocabulary, generation)
         has_template = vocabulary.has_chat_template or vocabulary.modelfile.has_template
         if generation.raw_for_base_model and not has_template:

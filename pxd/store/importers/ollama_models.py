@@ -33,19 +33,21 @@ class OllamaModel(NamedTuple):
     weights: Path
 
 
-def list_ollama_models() -> list[OllamaModel]:
-    """List the models that are in GGUF, the first of each name."""
+def list_ollama_models(only: str = "") -> list[OllamaModel]:
+    """List the models that are in GGUF, the first of each name, or `only` the one of that name."""
+    wanted = normalize_model_name(only).lower()
     by_name: dict[str, OllamaModel] = {}
     for path in find_ollama_manifests():
+        name = full_name(str(path))
+        if only and name.lower() != wanted:
+            continue
         with suppress(ModelError, OSError):  # It is incomplete, or in another format.
-            name = full_name(str(path))
             by_name.setdefault(name.lower(), OllamaModel(name, path, read_layers(path)["model"]))
     return list(by_name.values())
 
 
 def find_ollama_model(name: str) -> OllamaModel | None:
-    wanted = normalize_model_name(name).lower()
-    return next((model for model in list_ollama_models() if model.name.lower() == wanted), None)
+    return next(iter(list_ollama_models(name)), None) if name else None
 
 
 def summarize_model(manifest: Path) -> ModelOnDisk:

@@ -139,14 +139,17 @@ def _list_own_disk(root: Path, name_filter: str, *, as_json: bool) -> None:
 
     disk = Disk(DataFiles(root, read_config(root).get("models_dir")).store)
     disk.load()
+    table = read_model_settings(DataFiles(root).model_settings)
     paths: dict[str, set[Path]] = {}
     for revision, copy in disk.copies.items():
-        if copy.name and name_filter.lower() in copy.name.lower():
-            paths.setdefault(copy.name, set()).update(blob.path for blob in disk.blobs_of(revision))
+        # Several names may have these files, and the copy notes only one.
+        for name in (copy.name, *(each.name for each in table.names if revision in each.revisions)):
+            if name and name_filter.lower() in name.lower():
+                paths.setdefault(name, set()).update(blob.path for blob in disk.blobs_of(revision))
     sizes = {name: used_bytes(paths[name]) for name in sorted(paths)}
     variants = {
         name: variant.model
-        for name, variant in read_model_settings(DataFiles(root).model_settings).variants.items()
+        for name, variant in table.variants.items()
         if name_filter.lower() in name.lower()
     }
     if as_json:

@@ -140,7 +140,8 @@ def set_settings(
         change = client.control("models/set", SettingsChange, body, no_timeout=True)
     print_result(change, _format_change(change, has_new_alias=bool(alias)), as_json=as_json)
     needs_reload = any(field in ModelOptions.__struct_fields__ for field in values)
-    needs_reload = needs_reload and change.model not in client.status().variants
+    if needs_reload and not change.undo:  # `--unset all` leaves a variant's load alone.
+        needs_reload = change.model not in client.status().variants
     if needs_reload and not no_wait and not change.note:
         with progress.exit_on_ctrl_c("the reload continues", undo=change.undo):
             load = client.status().load_of(change.model)

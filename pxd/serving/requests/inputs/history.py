@@ -6,6 +6,7 @@ Each request thus begins with the tokens of the last one, and finds them in the 
 """
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from itertools import accumulate
 
 import msgspec
@@ -13,6 +14,7 @@ import msgspec
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tokenization.tokenizer import PromptTooLong
 from pxd.chat.tokenization.tokenizer_process import EncodedPrompt
+from pxd.models.errors import ModelError
 from pxd.request_options import Task
 from pxd.serving.requests.generation import Generation, InvalidRequest, Message, Prompt, as_chat
 from pxd.serving.requests.inputs.sampling_defaults import apply_modelfile
@@ -75,7 +77,10 @@ async def _is_in_force(
     marker = _END_OF_HISTORY.encode()
     question = Message("user", _END_OF_HISTORY)
     # The system prompt with the markup around it: in a later turn, and at the beginning.
-    later = (await render(*_STAND_IN, system, question)).partition(marker)[2].rpartition(marker)[0]
+    later = b""
+    with suppress(ModelError):  # Many templates take a system prompt only at the beginning.
+        rendered = await render(*_STAND_IN, system, question)
+        later = rendered.partition(marker)[2].rpartition(marker)[0]
     opening = later.partition(system.content.strip().encode() or later or marker)[0]
     if opening and opening in history:
         return history.startswith(later, history.rindex(opening))

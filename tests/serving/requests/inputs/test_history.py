@@ -1,4 +1,4 @@
-"""Ollama's `context`, where it is far longer than the model's."""
+"""Ollama's `context`, where it is very long, or the template is strict."""
 
 import tracemalloc
 from unittest.mock import AsyncMock
@@ -10,6 +10,7 @@ from pxd.chat.conversation import Message
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tokenization.tokenizer import PromptTooLong
 from pxd.chat.tokenization.tokenizer_process import EncodedPrompt
+from pxd.models.errors import ModelError
 from pxd.serving.requests.generation import Generation
 from pxd.serving.requests.inputs.history import encode_after_history
 
@@ -36,3 +37,17 @@ async def test_without_truncation_it_is_refused_unread():
     with pytest.raises(PromptTooLong):
         await encode_after_history(encode, VOCABULARY, Generation(history=HISTORY), CHAT, 1000)
     encode.assert_not_called()
+
+
+async def test_a_template_that_wants_the_system_prompt_first_can_continue():
+    async def encode(chat, _):
+        if any(message.role == "system" for message in chat[1:]):
+            raise ModelError("System message must be at the beginning.")
+        text = "".join(f"<{message.role}>{message.content}" for message in chat)
+        return EncodedPrompt(list(text.encode()), (), ()), None
+
+    vocabulary = Vocabulary([bytes([byte]) for byte in range(256)])
+    history = b"<system>Be brief.<user>Who?<assistant>Me."
+    generation = Generation(history=tuple(history))
+    encoded, _ = await encode_after_history(encode, vocabulary, generation, CHAT, 1000)
+    assert bytes(encoded.tokens) == history + b"<user>Hi"
