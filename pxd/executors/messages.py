@@ -5,7 +5,7 @@ each, with these exceptions:
 
 - `SkipTo` has no reply.
 - `LoadProgress` and `Suspects` may come before the reply to `Load`.
-- `CopyDone` and `OffloadedBlocks` may come at any time.
+- `CopyDone`, `Drafted` and `OffloadedBlocks` may come at any time.
 - `EncodeImageInputs` runs beside later commands, so its reply may come at any time, too.
 
 The first command that names a model confines the worker to that model's files.
@@ -26,7 +26,16 @@ from pxd.executors.protocol import (
     StageInfo,
 )
 from pxd.model_options import DEFAULT_VARIANT, ModelVariant
-from pxd.wire import CopyDone, ImageDigest, Nack, OffloadedBlocks, Sampled, SizedHeader, Step
+from pxd.wire import (
+    CopyDone,
+    Drafted,
+    ImageDigest,
+    Nack,
+    OffloadedBlocks,
+    Sampled,
+    SizedHeader,
+    Step,
+)
 
 
 class Load(msgspec.Struct, frozen=True, tag="load"):
@@ -169,6 +178,7 @@ WorkerReply = (
     | Step
     | Sampled
     | CopyDone
+    | Drafted
     | OffloadedBlocks
     | ImageEncoded
     | Nack

@@ -90,7 +90,7 @@ from pxd.machine.process.zygote_client import start_worker
 from pxd.model_options import DEFAULT_VARIANT, ModelVariant
 from pxd.models.image_inputs import ImageInputs
 from pxd.pipeline.step_watchdog import StepWatchdog
-from pxd.wire import Buffer, CopyDone, OffloadedBlocks, Sampled, Step
+from pxd.wire import Buffer, Report, Sampled, Step
 
 log = logging.getLogger(__name__)
 
@@ -170,9 +170,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         """The fast paths to blame if the latest load fails."""
         self.compiling = False
         """Whether the worker is waiting for a compiler."""
-        self._send_offload, self.offload = trio.open_memory_channel[CopyDone | OffloadedBlocks](
-            math.inf
-        )
+        self._send_report, self.reports = trio.open_memory_channel[Report](math.inf)
         # The queue of `_write_unsent`: the unsent rest of each frame.
         self._send_unsent, self._receive_unsent = trio.open_memory_channel[list[Buffer]](math.inf)
         self._num_unsent_frames = 0  # frames that `_write_unsent` has yet to finish
@@ -401,9 +399,9 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
 
     def _handle_out_of_band(self, reply: WorkerReply) -> bool:
         """Handle a message that answers no call in `_pending`. Return False for any other."""
-        if isinstance(reply, (CopyDone, OffloadedBlocks)):
-            # Unbounded: there is at most one for each requested copy, and for each session.
-            self._send_offload.send_nowait(reply)
+        if isinstance(reply, Report):
+            # Unbounded: there is at most one for each requested copy, session and step.
+            self._send_report.send_nowait(reply)
         elif isinstance(reply, ImageEncoded) and self._image_call is not None:
             self._end_image(reply)
         elif isinstance(reply, Suspects):

@@ -40,7 +40,17 @@ from pxd.scheduler.scheduler import NeverFits, Scheduler
 from pxd.scheduler.scheduler_config import StepLimits
 from pxd.scheduler.step_window import STEP_DEADLINE_S, Downstream, Outcome
 from pxd.scheduler.waiting_queue import QueueFull
-from pxd.wire import CopyDone, Failure, FramesLost, Nack, OffloadedBlocks, Sampled, ToHead, Verdict
+from pxd.wire import (
+    CopyDone,
+    Drafted,
+    Failure,
+    FramesLost,
+    Nack,
+    OffloadedBlocks,
+    Sampled,
+    ToHead,
+    Verdict,
+)
 
 log = logging.getLogger(__name__)
 
@@ -73,7 +83,9 @@ class HeadState:
         self._sender = StepSender(context.pipeline, session, scheduler, now)
         self._table = RequestTable(context)
         self.requests = self._table.requests
-        self._frames: deque[tuple[int, ToHead]] = deque()
+        self._frames: deque[
+            tuple[int, Sampled | CopyDone | OffloadedBlocks | Nack | FramesLost]
+        ] = deque()
         """The frames that `tick` has yet to handle, each with the index of its stage."""
         self._loss_reason = ""
         self._has_had_requests = False  # since the last tick
@@ -100,6 +112,7 @@ class HeadState:
             self._due_at,
             self.scheduler.next_deadline,
             self._sender.window.next_wakeup,
+            self._sender.drafts_deadline,
             *(mark for mark in marks if mark > self._ticked_at),
         )
 
@@ -152,7 +165,10 @@ class HeadState:
 
     def on_frame(self, stage: int, frame: ToHead, now: float) -> Downstream | None:
         """Queue a frame from the stage with this index. Returns the step that has only waited for
-        its tokens, if there is one, which is to be sent before all other work."""
+        its tokens or drafts, if there is one, which is to be sent before all other work."""
+        if isinstance(frame, Drafted):
+            self._due_at = min(self._due_at, now + LAUNCH_S)
+            return self._sender.on_drafted(frame)
         self._frames.append((stage, frame))
         released = self._sender.release_held_step(frame) if isinstance(frame, Sampled) else None
         may_wait = released is not None and self._sender.is_mid_answer
@@ -173,10 +189,12 @@ class HeadState:
                 break
             if released := self._sender.release_held_step(outcome):
                 yield released
-            results += self._on_outcome(outcome, now)
+            results += self._on_outcome(self._sender.complete(outcome), now)
         self._mark_busy(now)
         self._expire_requests(now)
         if self.is_serving:
+            if released := self._sender.release_if_due(now):
+                yield released
             yield from self._sender.resend_if_due(now)
             self._give_up_if_stuck(now)
         while step := self._plan_step(now):

@@ -23,11 +23,11 @@ from pxd.pipeline.blame import Ruling, Witness, may_break_engine
 from pxd.scheduler.step_window import MAX_WINDOW, StageWindow
 from pxd.wire import (
     Buffer,
-    CopyDone,
+    Drafted,
     FramesLost,
     Nack,
     NackCode,
-    OffloadedBlocks,
+    Report,
     Resend,
     Sampled,
     Step,
@@ -148,9 +148,10 @@ class StageState:
                 return addressed
         return None
 
-    def on_offload_report(self, report: CopyDone | OffloadedBlocks) -> Addressed | None:
+    def on_report(self, report: Report) -> Addressed | None:
         """Keep a report of the engine, and return the frame to send."""
-        self._window.add_report(report)
+        if not isinstance(report, Drafted):
+            self._window.add_report(report)
         return self._address(report)
 
     def judge_loss(self, now: float, *, was_in_step: bool, image_id: int | None) -> Ruling:

@@ -76,6 +76,15 @@ def fill_drafts(step: Step, body: Buffer, kept: Mapping[int, Drafts]) -> tuple[S
     return filled, array("i", tokens).tobytes()
 
 
+def report_drafts(sampled: Sampled, kept: Mapping[int, Drafts]) -> Sampled:
+    """Add the drafts that `fill_drafts` was given to each request's first sample."""
+    unreported = dict(kept)
+    tokens = [
+        replace(sample, drafts=unreported.pop(sample.request_id, None)) for sample in sampled.tokens
+    ]
+    return replace(sampled, tokens=tuple(tokens))
+
+
 class HeldStep(NamedTuple):
     """A split model's step ahead, which the head holds until the step before it has returned."""
 

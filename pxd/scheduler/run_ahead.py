@@ -8,9 +8,10 @@ replaces with the request's last sample. If that sample has ended the request, i
 A split model's first stage never sees a sample. So its head holds the step, and fills it in the
 moment that the tokens arrive, before any other work (`placeholders.py`).
 
-With a drafter, the next row's position depends on how many drafts were accepted. So a model in one
-stage replies before it drafts, and *keeps* the drafts. The scheduler plans the next step meanwhile,
-with placeholders for them, and learns them with that step's samples.
+With a drafter, the next row's position depends on how many drafts were accepted. So the last stage
+replies before it drafts, and *keeps* the drafts. The scheduler plans the next step meanwhile, with
+placeholders for them, and learns them with that step's samples. Again, a split model's head holds
+that step until the drafts arrive. That would stall other steps, so it is only for a lone request.
 
 No token is guessed, so no step is ever undone, and the output stays the same. Wherever the next
 step could depend on the outcome of the one in flight in another way, the scheduler waits for that.

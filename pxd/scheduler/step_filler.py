@@ -81,7 +81,7 @@ class StepFiller:
             self._add_prefills(step, sequences, limits)
             step.is_apart |= room.keeps_chunks_apart and bool(step.rows)
         if plan.num_drafted is not None:
-            self._speculator.ask_for_drafts(step, self._running, plan.num_drafted)
+            self._speculator.ask_for_drafts(step, self._running, plan)
 
     def _is_one_batch_faster(
         self, sequences: Items[Sequence], even_rows: int, limits: StepLimits

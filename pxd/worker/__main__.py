@@ -79,7 +79,7 @@ from pxd.worker.heartbeat import Heartbeat
 from pxd.worker.image_thread import ImageThread
 from pxd.worker.loading.encoder_files import is_encoder
 from pxd.worker.loading.stage_memory import promise_memory
-from pxd.worker.replies import MAX_REASON_CHARACTERS, run_step
+from pxd.worker.replies import MAX_REASON_CHARACTERS, draft_after_reply, run_step
 
 log = logging.getLogger(__name__)
 
@@ -121,8 +121,8 @@ class Worker:
                 return
             if isinstance(command, Step):
                 self._frames.send(*self._step(command, body))
-                if command.keeps_drafts and isinstance(self._engine, Engine):
-                    self._engine.draft_deferred()  # while the scheduler plans the next step
+                if self._engine and (drafted := draft_after_reply(self._engine, command)):
+                    self._frames.send(drafted)
                 if command.rows and self._heartbeat is not None:
                     self._heartbeat.extend()
             elif isinstance(command, EncodeImageInputs):

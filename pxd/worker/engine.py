@@ -213,11 +213,12 @@ class Engine:
         """Return what `step` is to run in the place of a step that `is_ahead`."""
         return fill_placeholders(step, body, self._last_samples)
 
-    def draft_deferred(self) -> None:
+    def draft_deferred(self) -> dict[int, Drafts]:
         """Make the drafts that the last step has left for after its reply, if there are any."""
         if self._mtp is not None:
             with self._disabling_failed_drafter():
-                self._mtp.draft_deferred()
+                return self._mtp.draft_deferred()
+        return {}
 
     def get_kept_drafts(self, step: Step) -> dict[int, Drafts]:
         """Return, by request, what the rows of a step that `keeps_drafts` are to verify."""

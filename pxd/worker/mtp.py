@@ -109,12 +109,16 @@ class Drafter(ABC):
         """Leave `count` draft tokens for each request to `draft_deferred`."""
         self._deferred = requests, count
 
-    def draft_deferred(self) -> None:
-        """Make and keep the deferred drafts of the requests that are not forgotten by now."""
+    def draft_deferred(self) -> dict[int, Drafts]:
+        """Make, keep and return the deferred drafts of the requests that are not forgotten."""
         (deferred, count), self._deferred = self._deferred, ((), 0)
-        if requests := [request for request in deferred if request.request_id in self._contexts]:
-            for request, drafts in zip(requests, self.draft_timed(requests, count), strict=True):
-                self._contexts[request.request_id].kept = drafts
+        requests = [request for request in deferred if request.request_id in self._contexts]
+        if not requests:
+            return {}
+        drafted = {}
+        for request, drafts in zip(requests, self.draft_timed(requests, count), strict=True):
+            self._contexts[request.request_id].kept = drafted[request.request_id] = drafts
+        return drafted
 
     def get_kept(self, row: Row) -> Drafts | None:
         """Return the drafts that were kept for what follows a row's first token."""

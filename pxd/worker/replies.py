@@ -3,9 +3,9 @@
 import msgspec
 
 from pxd.executors.protocol import SampleResult, StepRejected, TokenWithDrafts, TokenWithLogprobs
-from pxd.scheduler.placeholders import fill_drafts
+from pxd.scheduler.placeholders import fill_drafts, report_drafts
 from pxd.scheduler.sampling import ConstraintError
-from pxd.wire import Buffer, Nack, Sampled, SampledToken, Step, Tensor
+from pxd.wire import Buffer, Drafted, Nack, Sampled, SampledToken, Step, Tensor
 from pxd.worker.encoder_engine import EncoderEngine
 from pxd.worker.engine import Engine
 from pxd.worker.step_checks import sample_positions
@@ -20,7 +20,7 @@ def run_step(
     if step.is_ahead and isinstance(engine, Engine):
         step, body = engine.fill_placeholders(step, body)
     kept = {}
-    if step.keeps_drafts and isinstance(engine, Engine):
+    if step.keeps_drafts and isinstance(engine, Engine) and _get_ends(engine) == (True, True):
         kept = engine.get_kept_drafts(step)
         step, body = fill_drafts(step, body, kept)
     try:
@@ -40,17 +40,29 @@ def run_step(
         # Not the last stage: pass the step on, with hidden states as its body.
         tensor, hidden = output
         return msgspec.structs.replace(step, tensor=tensor), hidden
-    tokens = []
-    for (request_id, position), result in zip(sample_positions(step.rows), output, strict=True):
-        if result is not None:
-            token = _to_sampled_token(request_id, position, result)
-            # The scheduler must learn which drafts were verified, even if the drafter has failed.
-            drafts = kept.pop(request_id, None)
-            tokens.append(msgspec.structs.replace(token, drafts=drafts) if drafts else token)
-    sampled = Sampled(
-        pipeline=step.pipeline, session=step.session, step=step.step, tokens=tuple(tokens)
+    tokens = tuple(
+        _to_sampled_token(request_id, position, token)
+        for (request_id, position), token in zip(sample_positions(step.rows), output, strict=True)
+        if token is not None
     )
-    return sampled, b""
+    sampled = Sampled(pipeline=step.pipeline, session=step.session, step=step.step, tokens=tokens)
+    # The scheduler must learn which drafts were verified, even if the drafter has failed since.
+    return report_drafts(sampled, kept) if kept else sampled, b""
+
+
+def draft_after_reply(engine: Engine | EncoderEngine, step: Step) -> Drafted | None:
+    """Make the drafts of a step that `keeps_drafts`, and return those that the head waits for."""
+    if not (step.keeps_drafts and step.num_mtp_tokens and isinstance(engine, Engine)):
+        return None
+    drafts = engine.draft_deferred()
+    if _get_ends(engine) != (False, True):
+        return None
+    return Drafted(pipeline=step.pipeline, session=step.session, step=step.step, drafts=drafts)
+
+
+def _get_ends(engine: Engine) -> tuple[bool, bool] | None:
+    """Return whether a loaded stage is the first, and whether it is the last."""
+    return (engine.runner.config.first, engine.runner.config.last) if engine.runner else None
 
 
 def _to_sampled_token(

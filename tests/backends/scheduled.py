@@ -23,9 +23,10 @@ from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import OffloadMode, StepLimits
 from pxd.scheduler.speculation_policy import SpeculationPolicy
-from pxd.wire import ImageSpan, Nack, NackCode, Sampled, Step
+from pxd.wire import Drafted, ImageSpan, Nack, NackCode, Sampled, Step
 from pxd.worker.backend import Backend
 from pxd.worker.engine import Engine
+from pxd.worker.replies import draft_after_reply
 from tests.pipeline.driven_head import Answer, DrivenHead
 from tests.scheduler.configs import scheduler_config
 from tests.support.arithmetic import answer_step
@@ -88,6 +89,7 @@ class ScheduledPipeline:
         route = Route("p", "head", "next")
         self._stages = [StageState("m", route, lambda nack, _: nack.reason) for _ in self.engines]
         self.steps: list[PlannedStep] = []
+        self._drafted: list[Drafted] = []
         self.turn()
         while self.scheduler.kv_cache.offload.is_awaiting_slot_reports:
             self._take_report()
@@ -161,6 +163,8 @@ class ScheduledPipeline:
         head = self.head
         head.max_in_flight = math.inf if send else 0
         head.advance()
+        if self._drafted:  # They come after the head has planned the next step.
+            head.advance(self._drafted.pop(), len(self.engines) - 1)
         head.max_in_flight = 0  # The test may act before the next step is planned.
         if head.sent:
             outcome = self._run_step(*head.sent.popleft())
@@ -192,6 +196,7 @@ class ScheduledPipeline:
         for stage, engine in zip(self._stages, self.engines, strict=True):
             assert stage.receive(frame, 0)
             stage.on_result(answer_step(engine, frame, body), 0)
+            self._drafted += filter(None, [draft_after_reply(engine, frame)])
             stage.on_engine_healthy(0)
             _, frame, body = stage.next_frame()
             if not isinstance(frame, Step):

@@ -71,7 +71,7 @@ async def test_kv_offload_events_arrive_alongside_step_replies() -> None:
                 result = await run_step(executor, step, BODY)
                 assert isinstance(result, Sampled)
                 assert result.step == number
-            events = [(await executor.offload.receive()).event for _ in range(20)]
+            events = [(await executor.reports.receive()).event for _ in range(20)]
     assert sorted(events) == list(range(100, 120))
 
 

@@ -149,11 +149,11 @@ def test_spare_tells_its_old_head_only_of_the_end_of_the_session():
 def test_frames_of_a_former_pipeline_are_dropped():
     stage = start(1)
     report = CopyDone(pipeline="p", session=1, event=0)
-    assert stage.on_offload_report(report) == ("head", report, b"")
+    assert stage.on_report(report) == ("head", report, b"")
     stage.route = MIDDLE._replace(pipeline="other")
     stage.answer()
     assert stage.take_frames() == []
-    assert stage.on_offload_report(report) is None
+    assert stage.on_report(report) is None
 
 
 @pytest.mark.parametrize("seed", range(40))

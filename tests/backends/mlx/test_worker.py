@@ -169,19 +169,19 @@ async def test_offloaded_block_survives_restart_but_not_a_failed_health_check(
             await run(executor, 0, [Row(1, 0, BLOCK_TOKENS, 0)], **opened(1))
             wanted = await run(executor, 1, [Row(1, BLOCK_TOKENS, 1, 1)])
             await run(executor, 2, [], store=BlockCopy(0, (1,), (3,), (NAME,)))
-            assert await executor.offload.receive() == OffloadedBlocks(
+            assert await executor.reports.receive() == OffloadedBlocks(
                 pipeline="demo", session=1, blocks={}
             )
-            assert (await executor.offload.receive()).failed == ()
+            assert (await executor.reports.receive()).failed == ()
         # The next process finds it.
         async with open_executor("mlx") as executor:
             await executor.load(spec, lambda _: None)
             await run(executor, 0, [], load=BlockCopy(1, (5,), (3,), (NAME,)), **opened(5))
-            found = await executor.offload.receive()
+            found = await executor.reports.receive()
             assert found == OffloadedBlocks(
                 pipeline="demo", session=1, blocks={3: label_block(NAME)}
             )
-            assert (await executor.offload.receive()).event == 1
+            assert (await executor.reports.receive()).event == 1
             got = await run(executor, 1, [Row(5, BLOCK_TOKENS, 1, 1)])
             assert not await check(executor)
             if sys.platform == "linux":
