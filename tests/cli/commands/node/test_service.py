@@ -104,7 +104,7 @@ def test_options_of_an_old_unit_are_kept_and_those_of_a_failed_install_are_not(
     assert "--memory 0" in pxd("service", "install", "--layers", "1-2").stderr
     assert pxd("service", "install", "--name", "studio").exit_code == 0
     assert systemd.read_command()[1:] == ["start", f"--data-dir={default_instance}"]
-    monkeypatch.setattr(systemd, "restart", Mock(side_effect=CommandError("did not start")))
+    monkeypatch.setattr(systemd, "_launch", Mock(side_effect=CommandError("did not start")))
     assert pxd("service", "install", "--name", "other", "--relay").exit_code == 1
     saved = {"memory": 0, "models_dir": disk, "mdns": False, "name": "studio"}
     assert read_config(default_instance) == saved
