@@ -45,7 +45,7 @@ class FakeManager:
     def read_command(self) -> list[str]:
         return list(self.command)
 
-    def restart(self) -> None:
+    def start(self) -> None:
         self.starts()
 
     def uninstall(self) -> None:
