@@ -32,7 +32,7 @@ from pxd.cluster.replicated import next_stamp
 from pxd.models.errors import ModelError
 from pxd.settings import DEMO_MODEL, GGUF
 from pxd.store.adapter_merge import Merge, check_mergeable, check_merged_name, open_merge
-from pxd.store.cluster_view import ClusterView
+from pxd.store.cluster_view import ClusterView, SetEntry
 from pxd.store.core import updates
 from pxd.store.core.chunks import Chunks, union
 from pxd.store.core.manifest import Manifest, is_hub_id
@@ -80,6 +80,8 @@ class Request:
     """A name that a new model must not get."""
     created_name: str = ""
     """The name that gets a copy of the path, which no later pull of that path changes."""
+    set_entry: SetEntry | None = None
+    """Publishes the name in place of the store, for a command that changes more with it."""
 
 
 class Pulls:
@@ -293,7 +295,8 @@ class Pulls:
         if copy := self._disk.copies.get(entry.pulled):
             entry = replace(entry, weights=copy.manifest.weights)
         stamp = max([self._stamp(), *(claim.stamp + 1 for claim in entry.claims)])
-        await self._store.set_entry(entry.with_claim(self._cluster.me, min(stamp, MAX_COUNT)))
+        set_entry = request.set_entry or self._store.set_entry
+        await set_entry(entry.with_claim(self._cluster.me, min(stamp, MAX_COUNT)))
 
     @asynccontextmanager
     async def _add(self, name: str, source: str, imported: Imported) -> AsyncIterator[str]:

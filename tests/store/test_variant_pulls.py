@@ -185,6 +185,27 @@ async def test_create_copies_a_file_once_and_rm_frees_it(clock: MockClock, home:
     assert anna.table.for_model("coach").system is None
 
 
+async def test_created_weights_and_their_prompt_appear_together(
+    clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch
+):
+    anna = home.anna
+    seen = set()
+    replicate = home.replicate
+
+    def watch() -> None:
+        replicate()
+        if revision := home.ben.table.revision_of("tutor"):
+            seen.add((revision, home.ben.table.for_model("tutor").system))
+
+    monkeypatch.setattr(home, "replicate", watch)
+    created = set()
+    for run in ("first", "second"):
+        file = write_gguf(home.root / "files/tutor.gguf", lambda w, run=run: w.add_name(run))
+        await anna.variants.create("tutor", VariantDefinition(base=str(file), system=run))
+        created.add((anna.table.revision_of("tutor"), run))
+    assert seen == created
+
+
 async def test_without_room_create_reads_in_place_and_fails_clearly(
     clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch
 ):

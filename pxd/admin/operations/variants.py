@@ -15,6 +15,7 @@ from pxd.api_types.operations import CreatedVariant, VariantDefinition
 from pxd.api_types.stored import RemovedModel
 from pxd.cluster.aliases import VARIANT_PATTERN, Variant, find_spelling
 from pxd.cluster.model_choice import ChoiceError
+from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.model_names import normalize_model_name, split_adapter
 from pxd.cluster.model_settings import (
     LOAD_FIELDS,
@@ -87,14 +88,23 @@ class Variants:
             except ValueError as error:
                 raise ChoiceError("full", f"{name} cannot be created: {error}") from error
 
+        blank = NamedVariant(name, name, ModelSettings(), Variant())
+
+        async def set_with_defaults(entry: ModelEntry) -> None:
+            # In two changes, a request between them would get the weights with another prompt.
+            await self._replicated_state.change_model_settings(
+                lambda table: save(table.with_entry(entry), blank)
+            )
+
         if not (hub_only or is_path):
             await self._manager.unpulled.use(source)
-        blank = NamedVariant(name, name, ModelSettings(), Variant())
         base = None if is_path else self._find_base(source, name)
         if base and hub_only and base.name in self._table.private_names:
             base = None
         if name in self._table.sources and not (base and base.model == name):
             notes.append(f"This replaces the model that was called {name} in pxd.")
+        if (alias := self._table.find_alias(name)) is not None:
+            notes.append(f"{name} no longer refers to {self._table.alias_targets[alias]}.")
         is_fetching = False
         if base:
             await check_context(base.model, self._table.revision_of(base.model))
@@ -107,6 +117,7 @@ class Variants:
                 hub_only=hub_only,
                 reserved_name=name,
                 created_name=name if is_path else "",
+                set_entry=set_with_defaults if is_path else None,
                 extra_check=check_context,
             )
             base = blank if is_path else self._find_base(pull.name, name)
@@ -115,8 +126,6 @@ class Variants:
         if base is None:
             advice = unknown_model_advice(source, self._table.public_sources)
             raise ChoiceError("unknown_model", f"there is no model {source!r}.{advice}")
-        if (alias := self._table.find_alias(name)) is not None:
-            notes.append(f"{name} no longer refers to {self._table.alias_targets[alias]}.")
         confirmations = await self._replicated_state.change_model_settings(partial(save, base=base))
         return CreatedVariant(name, base.model, confirmations, tuple(notes), is_fetching)
 

@@ -311,6 +311,7 @@ class ModelManager:
         must_fit: bool = False,
         reserved_name: str = "",
         created_name: str = "",
+        set_entry: SetEntry | None = None,
         extra_check: Check | None = None,
     ) -> PulledModelView:
         """Check a model, and start to fetch or update it; see `Request`. Raises `ChoiceError`.
@@ -345,6 +346,7 @@ class ModelManager:
         request = Request("pull", check, hub_only, merged_name, replace)
         request.reserved_name = reserved_name
         request.created_name = created_name
+        request.set_entry = set_entry
         try:
             with self.pulls.cancellable("pull", requested):
                 pulled = await self.variants.pull(requested, request)
