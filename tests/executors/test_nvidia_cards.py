@@ -50,7 +50,7 @@ def smi(tmp_path, monkeypatch):
 
 
 def test_measurement_holds_only_for_the_same_cards_in_the_same_order(smi, tmp_path, monkeypatch):
-    settings = Settings(data_dir=tmp_path, name="box")
+    settings = Settings(data_dir=tmp_path, name="box", executor="mlx")
     smi(TWO_CARDS)
     devices._write_cache(settings, (Device(),))
     for listing in (TWO_CARDS.replace("GPU-bb", "GPU-cc"), DIVIDED, TWO_CARDS):

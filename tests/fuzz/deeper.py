@@ -43,7 +43,7 @@ from pxd.cluster.records import Device, NodeRecord
 from pxd.cluster.replicated import next_stamp
 from pxd.doctor.findings import DoctorReport
 from pxd.executors.protocol import StepRejected
-from pxd.identity import IdentityError, Keyring, NodeState
+from pxd.identity import IdentityError, Keyring, NodeState, lock_data_dir
 from pxd.machine import hardware
 from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError
@@ -241,7 +241,7 @@ def _files() -> Iterator[Target]:
     daemon = {"pid": 1, "http": "http://127.0.0.1:1", "started": 1.5, "token": "t"}
     yield Target(
         "daemon file",
-        in_file(lambda path: read_daemon_file(path.parent), "daemon.json"),
+        in_file(_read_locked_daemon_file, "daemon.json"),
         (NoDaemon, NotRunning),
         [json.dumps(daemon).encode()],
     )
@@ -342,3 +342,8 @@ def _stream(data: bytes) -> None:
     with mock.patch.object(http_client, "_send_request", response):
         for _ in Client(URL).chat({}):
             pass
+
+
+def _read_locked_daemon_file(path: Path) -> object:
+    with lock_data_dir(path.with_name("daemon.lock")):
+        return read_daemon_file(path.parent)

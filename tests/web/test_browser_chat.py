@@ -279,7 +279,7 @@ def test_delete_in_a_second_tab_removes_the_reply_that_the_first_writes(page, se
 def test_conversation_stays_with_a_removed_default_until_the_user_chooses(page, server):
     status = server.daemon.status
     server.daemon.status = lambda: replace(
-        status(), variants={"poet": "demo"}, aliases={"default": "poet"}
+        status(), variants={"poet": "demo"}, default_variant="poet"
     )
     expect(page.locator("#model")).to_have_value("poet")
     reply = 'data: {"choices": [{"delta": {"content": "one"}}]}\n\ndata: [DONE]\n\n'

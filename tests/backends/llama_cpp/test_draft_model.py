@@ -4,6 +4,7 @@ import json
 import weakref
 from collections.abc import Sequence
 from pathlib import Path
+from unittest.mock import patch
 from unittest.mock import AsyncMock, Mock
 
 import numpy as np
@@ -59,9 +60,15 @@ def test_drafts_are_those_of_llama_server(tmp_path: Path, kind: str, bounds: Seq
     pipeline = load(write_with_drafter(kind, tmp_path), bounds)
     assert not why_no_drafter(pipeline.infos[-1])
     without_eos = SamplingParams(temperature=0, logit_bias=((261, -100), (263, -100)))
-    pipeline.run([PROMPT], 18, drafts=3, sampling=without_eos)
-    steps = [step for step in pipeline.steps if step.rows and step.rows[0].num_samples > 1]
-    drafts = [list(step.tokens[1:]) for step in steps]
+    # A step's plan has only placeholders for the drafts that the engine keeps.
+    first = pipeline.engines[0]
+    with patch.object(first, "step", wraps=first.step) as run_step:
+        pipeline.run([PROMPT], 18, drafts=3, sampling=without_eos)
+    drafts = [
+        np.frombuffer(body, np.int32)[1:].tolist()
+        for (step, body), _ in run_step.call_args_list
+        if step.rows and step.rows[0].num_samples > 1
+    ]
     assert drafts[:NUM_DRAFTS] == json.loads(SERVER_DRAFTS.read_text())[kind]
 
 

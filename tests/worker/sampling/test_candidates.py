@@ -65,7 +65,8 @@ def random_row(seed):
     choose = random.Random(seed).choice
     rng = np.random.default_rng(seed)
     logits = zipf_logits(rng, choose([0.1, 0.8, 1.5, 3]))
-    logits = choose([logits, logits.round(1), logits.round()])  # with ties
+    # Eighths are exact in binary, so no rounding decides a tie that a penalty makes.
+    logits = choose([logits, (logits * 8).round() / 8, logits.round()])
     logits[choose([VOCAB_SIZE] * 8 + [5, 200]) :] = -np.inf
     likely = np.argsort(-logits)[:300].tolist()
 
