@@ -4,8 +4,7 @@ import json
 import weakref
 from collections.abc import Sequence
 from pathlib import Path
-from unittest.mock import patch
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import numpy as np
 import pytest
