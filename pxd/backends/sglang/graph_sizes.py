@@ -27,12 +27,17 @@ def estimate_attention_bytes(config: Any, context: int, multiprocessors: int) ->
     """Return what Triton's decoding keeps for a row: a float32 result for each head and each part
     of the context. With latent attention (MLA), there is a part for each of `multiprocessors`.
 
-    Other attention backends keep less.
+    Each width of heads has a buffer, and Gemma 4 has two. Other attention backends keep less.
     """
-    heads: int = config.num_attention_heads
+    layers = config.per_layer_config
+    return sum({_count_buffer_bytes(layer, context, multiprocessors) for layer in layers})
+
+
+def _count_buffer_bytes(layer: Any, context: int, multiprocessors: int) -> int:
+    heads: int = layer.num_attention_heads
     splits = MIN_KV_SPLITS
-    width = getattr(config, "head_dim", None) or config.hidden_size // heads
-    if latent_width := getattr(config, "kv_lora_rank", None):
+    width = getattr(layer, "head_dim", None) or layer.hidden_size // heads
+    if latent_width := getattr(layer, "kv_lora_rank", None):
         wanted = max(1, min(multiprocessors, cdiv(context, MIN_SPLIT_TOKENS)))
         splits = max(splits, 1 << (wanted - 1).bit_length())  # the next power of two
         width = latent_width

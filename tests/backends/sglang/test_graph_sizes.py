@@ -40,7 +40,8 @@ def test_largest_graph_follows_context_and_free_memory(context, num_logits, spar
     ],
 )
 def test_latent_attention_on_triton_leaves_fewer_rows(heads, multiprocessors, row_mib, largest):
-    config = SimpleNamespace(num_attention_heads=heads, head_dim=64, kv_lora_rank=512)
+    layer = SimpleNamespace(num_attention_heads=heads, head_dim=64, kv_lora_rank=512)
+    config = SimpleNamespace(per_layer_config=[layer] * 3)
     attention_bytes = estimate_attention_bytes(config, 202_752, multiprocessors)
     assert attention_bytes / MIB == pytest.approx(row_mib, rel=0.05)
     sizes = choose_graph_sizes(
@@ -51,3 +52,9 @@ def test_latent_attention_on_triton_leaves_fewer_rows(heads, multiprocessors, ro
         working_bytes=0,
     )
     assert sizes[-1] == largest
+
+
+def test_each_width_of_gemma_4s_heads_has_a_buffer():
+    transformers = pytest.importorskip("transformers")
+    config = transformers.Gemma4TextConfig(num_attention_heads=8, head_dim=256, global_head_dim=512)
+    assert estimate_attention_bytes(config, 32_768, 0) == 4 * 8 * 8 * (257 + 513)
