@@ -262,7 +262,7 @@ def explain_foreign_files(files: DataFiles) -> str:
 
 def _explain_owner(root: Path, path: Path) -> str:
     """Name the other account that has `path`, or the folder that it would be in; else ""."""
-    path = next(each for each in (path, *path.parents) if os.path.exists(each))
+    path = next(nearest for nearest in (path, *path.parents) if os.path.exists(nearest))
     owner = path.stat().st_uid
     if owner == os.getuid() or not path.is_relative_to(root):
         return ""

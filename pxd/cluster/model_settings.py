@@ -393,7 +393,8 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
 
     def defaults_of(self, name: str) -> Variant:
         """Return what `pxd create` has given a name beside its settings, and nothing inherited."""
-        alias = next((each for each in self.aliases if each.name == name and each.model), None)
+        current_aliases = (alias for alias in self.aliases if alias.model)
+        alias = next((alias for alias in current_aliases if alias.name == name), None)
         entry = self.entry_of(name)
         if alias and entry and entry.current and not (entry.has_modelfile and alias.model == name):
             return Variant()  # Another machine has given the name to a model.

@@ -19,7 +19,7 @@ from pxd.scheduler.requests import Generated, Sequence
 from pxd.wire import Logprobs
 
 MAX_LOGPROBS = 1 << 17
-"""Of tokens and their alternatives together. Each takes about 120 bytes."""
+"""The cache keeps at most this many logprobs, alternatives included, of about 120 bytes each."""
 
 _Key = tuple[BlockHash, int]
 """The hash of the tokens before a block, and the number of alternatives."""
@@ -83,7 +83,8 @@ class ScoreCache:
         for offset in range(0, len(scores), BLOCK_TOKENS):
             self._add(sequence, first + offset, scores[offset : offset + BLOCK_TOKENS])
         sequence.block_scores = scores[round_down_to_blocks(len(scores)) :]
-        reused, sequence.reused_scores = sequence.reused_scores, []
+        reused = sequence.reused_scores
+        sequence.reused_scores = []
         tokens = sequence.tokens[1 + num_earlier - len(reused) :]
         return replace(result, tokens=tuple(tokens), logprobs=(*reused, *result.logprobs))
 

@@ -164,7 +164,8 @@ class UnpulledModels:
         with trio.move_on_after(SCAN_TIMEOUT_S):
             for entry in cluster.model_settings.names:
                 name = entry.name
-                is_ours = entry.is_private and any(each.node == cluster.me for each in entry.claims)
+                is_used_here = any(claim.node == cluster.me for claim in entry.claims)
+                is_ours = entry.is_private and is_used_here
                 if not (is_ours and self._variants.get_manifest_path(name)):
                     continue
                 if not await self._variants.find_manifest(name):

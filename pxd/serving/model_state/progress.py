@@ -172,7 +172,9 @@ class ModelProgress:
         if slowest.bytes_per_s == 0:
             amount += ", waiting for Hugging Face"
         # The bar begins again if a further machine sets it back. While one waits, no time is known.
-        is_waiting = any(each.error or not each.bytes_per_s for each in downloads.values())
+        is_waiting = any(
+            download.error or not download.bytes_per_s for download in downloads.values()
+        )
         step = f"{len(downloads)} {is_waiting}"
         return _Phase("Downloading", done / slowest.total_bytes, amount, step)
 

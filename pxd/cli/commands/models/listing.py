@@ -143,7 +143,8 @@ def _list_own_disk(root: Path, name_filter: str, *, as_json: bool) -> None:
     paths: dict[str, set[Path]] = {}
     for revision, copy in disk.copies.items():
         # Several names may have these files, and the copy notes only one.
-        for name in (copy.name, *(each.name for each in table.names if revision in each.revisions)):
+        sharing = [entry.name for entry in table.names if revision in entry.revisions]
+        for name in (copy.name, *sharing):
             if name and name_filter.lower() in name.lower():
                 paths.setdefault(name, set()).update(blob.path for blob in disk.blobs_of(revision))
     sizes = {name: used_bytes(paths[name]) for name in sorted(paths)}
