@@ -30,12 +30,10 @@ class MemberAccess:
     async def rotate(self, grace: float | None = None) -> KeyRotation:
         """Replace the cluster key; the present one stays valid for `grace` more seconds.
 
-        By default, there is a grace period only if a member is away and would need it.
+        By default, there is a grace period only if a member does not answer and would need it.
         Raises `AccessError` if the new key cannot be stored; then nothing has changed.
         """
-        if grace is None:
-            grace = DEFAULT_GRACE_S if self._other_members() - self._state.online_members() else 0.0
-        if not 0 <= grace <= MAX_GRACE_S:
+        if grace is not None and not 0 <= grace <= MAX_GRACE_S:
             limit = f"{MAX_GRACE_S / 86400:.0f} days"
             raise AccessError("bad_grace", f"the grace period must be between 0 and {limit}")
         async with self._state.command_lock:
@@ -115,10 +113,13 @@ class MemberAccess:
             message = f"{name} is banned, but the key was not replaced: {error}"
             raise AccessError(error.code, message) from error
 
-    async def _rotate(self, grace: float) -> KeyRotation:
-        if grace == 0:
+    async def _rotate(self, grace: float | None) -> KeyRotation:
+        if not grace:
             # Contact members while the old key is valid, so that they are connected when it ends.
-            await self._state.publish()
+            # Only an answer shows who is there: gossip lists a machine for a while after it is off.
+            answered = {node.id for node in (await self._state.publish()).confirmed}
+            if grace is None:
+                grace = DEFAULT_GRACE_S if self._other_members() - answered else 0.0
         # A ring holds only one previous key, so this cuts short an earlier grace period.
         superseded = self._state.ring.grace_remaining_s(self._cluster.now()) > 0
         ring = self._state.ring.rotated(

@@ -295,9 +295,9 @@ class ReplicatedState:
                 continue
             while remaining_s := self.ring.grace_remaining_s(self._cluster.now()):
                 await trio.sleep(min(remaining_s, GRACE_POLL_S))
-            self._disconnect_all_but(self.online_members())
+            self._disconnect_all_but(self._online_members())
 
-    def online_members(self) -> set[str]:
+    def _online_members(self) -> set[str]:
         return {record.id for record in self._cluster.live_records()}
 
     def _disconnect_all_but(self, trusted: Set[str]) -> None:
@@ -414,7 +414,7 @@ class ReplicatedState:
         """Refuse a peer that is banned by now, or that the status does not show as online."""
         if peer in self.bans.banned:
             raise CallFailed("banned", "this machine was kicked out of the cluster")
-        if peer not in self.online_members():
+        if peer not in self._online_members():
             raise CallFailed("unknown", "this machine has not announced itself yet")
 
     def _state(self) -> AccessState:
@@ -537,7 +537,7 @@ class ReplicatedState:
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(store_keyring, self._files, ring)
             if ring != self.ring:
-                self._disconnect_all_but(self.online_members() if trusts_members else set())
+                self._disconnect_all_but(self._online_members() if trusts_members else set())
                 self._ring_changed.set()
             self.ring = ring
             await self._enforce(self.ring, self.bans.banned)

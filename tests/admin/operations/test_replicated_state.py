@@ -475,6 +475,14 @@ async def test_rotation_has_a_grace_period_only_if_a_member_is_away(
     assert (FIRST.key in house.controls["b"].ring.keys(house.now)) == bool(grace)
 
 
+async def test_member_that_went_off_unnoticed_gets_a_grace_period(
+    house: House, clock: MockClock
+) -> None:
+    house.hub.cut("a", "c")
+    assert (await commands(house.controls["a"]).rotate()).grace == 86400
+    assert FIRST.key in house.controls["b"].ring.keys(house.now)
+
+
 @pytest.mark.parametrize("grace", [-1.0, 31 * 86400.0, float("nan"), float("inf")])
 async def test_rotate_rejects_grace_period_outside_0_to_30_days(
     house: House, clock: MockClock, grace: float
