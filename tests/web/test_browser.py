@@ -495,7 +495,7 @@ def test_text_and_pdf_attachments_are_inlined_and_unreadable_ones_refused(
     chat(page, "Translate")
     page.reload()
     with page.expect_popup() as opened:
-        page.locator(".user .file").last.click()
+        page.locator(".user .file", has_text="lease.pdf").click()
     expect(opened.value.locator("body")).to_contain_text("750 €")
     opened.value.close()
     expect(page.locator(".user .file")).to_contain_text(["notes.md", "only the text is read"])
