@@ -606,13 +606,34 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         """Return both tables merged, within the limits; see `replicated.merge`."""
         entries = replicated.merge(self.entries, other.entries, MAX_CONFIGURED, max_stamp)
         aliases = replicated.merge(self.aliases, other.aliases, MAX_ALIASES, max_stamp)
-        return SettingsTable(
+        table = SettingsTable(
             _keep_within(entries, MAX_SETTINGS_BYTES),
             _keep_within(aliases, MAX_ALIAS_BYTES),
             replicated.merge(self.names, other.names, MAX_CONFIGURED, max_stamp),
             replicated.merge(self.pins, other.pins, MAX_CONFIGURED, max_stamp),
             max(self.switched_at, other.switched_at if other.switched_at <= max_stamp else 0),
         )
+        return table._restore_defaults(self, other)._restore_defaults(other, self)
+
+    def _restore_defaults(self, kept: "SettingsTable", removed: "SettingsTable") -> "SettingsTable":
+        """Give a created model its defaults back from `kept`, if it has survived a removal in
+        `removed` that did not know of a pull or pin. That removal has cleared them."""
+        table = self
+        gone = {entry.name for entry in removed.names if not entry.current}
+        for alias in kept.aliases:
+            name = alias.name
+            has_survived = name in gone and name in kept.sources and name in self.sources
+            # `merge_migrated` decides on those with defaults from Ollama.
+            is_created = alias.model == name and alias.variant and not alias.variant.ollama
+            if not (has_survived and is_created):
+                continue
+            if any(each.name == each.model == name for each in self.aliases):
+                continue  # It was created again after the removal, or is restored already.
+            stamp = next_stamp(0, (e for e in self.all_entries if e.key in (name, alias.key)))
+            settings = SettingsEntry(name, kept.for_model(name), dict.fromkeys(FIELDS, stamp))
+            restored = msgspec.structs.replace(alias, stamp=stamp)
+            table = table.merge(SettingsTable((settings,), (restored,)))
+        return table
 
 
 def _keep_within[EntryT](entries: tuple[EntryT, ...], max_bytes: int) -> tuple[EntryT, ...]:

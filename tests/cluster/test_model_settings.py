@@ -7,8 +7,11 @@ import msgspec
 import pytest
 
 from pxd.cluster import model_settings
+from pxd.cluster.aliases import Variant
+from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.model_settings import ModelSettings, SettingsTable
 from pxd.model_options import ModelOptions
+from pxd.store.core.updates import point_to
 
 EMPTY = SettingsTable()
 
@@ -63,3 +66,25 @@ def test_with_changes_refuses_to_exceed_size_or_alias_limits(
         {"two", "three"},
         600,
     )
+
+
+@pytest.mark.parametrize("is_replaced", [False, True], ids=["removed", "replaced"])
+def test_a_created_model_that_survives_its_removal_keeps_its_defaults(is_replaced: bool) -> None:
+    entry = ModelEntry(stamp=1000, name="tutor", current="a").with_claim("anna", 1000)
+    defaults, settings = Variant(seed=7), ModelSettings(system="Teach.")
+    before = EMPTY.with_entry(entry).with_variant(1, "tutor", "tutor", defaults, settings)
+    pinned = before.with_entry(entry.with_claim("ben", 3000))
+    removed = before
+    if is_replaced:
+        removed = before.with_variant(5, "tutor", "demo", Variant(), ModelSettings(system="Hi."))
+    removed = removed.with_entry(point_to(entry, 5000, "tutor", "", ""))
+    assert before.merge(removed) == removed
+
+    merged = removed.merge(pinned)
+    assert merged == pinned.merge(removed) == merged.merge(removed) == merged.merge(pinned)
+    assert merged.revision_of("tutor") == "a"
+    assert (merged.defaults_of("tutor"), merged.for_model("tutor")) == (defaults, settings)
+
+    again = merged.with_entry(point_to(merged.entry_of("tutor"), 9000, "tutor", "", ""))
+    assert again.merge(merged) == again
+    assert (again.revision_of("tutor"), again.for_model("tutor")) == ("", ModelSettings())
