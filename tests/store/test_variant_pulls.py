@@ -289,3 +289,15 @@ async def test_a_sibling_that_fell_back_to_other_weights_does_not_serve(
     old = replace(record, models=(replace(bare, revision="earlier", is_fallback=True),))
     monkeypatch.setattr(home.ben.cluster, "live_records", lambda: [old])
     assert await home.ben.manager.loads.resolve("terse") is None
+
+
+async def test_a_path_does_not_get_the_prompt_of_a_name_created_from_it(
+    clock: MockClock, home: Home
+):
+    anna = home.anna
+    file = write_gguf(home.root / "files/tutor.gguf")
+    await anna.variants.create("tutor", VariantDefinition(base=str(file), system="Teach."))
+    for _ in range(2):
+        assert await anna.pull(file) == "files/tutor"
+    assert anna.table.for_model("files/tutor").system is None
+    assert anna.table.for_model("tutor").system == "Teach."

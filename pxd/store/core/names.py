@@ -39,8 +39,8 @@ def choose_name(
 ) -> str:
     """Name a model with a new `source` after what the user typed, or after the end of its path.
 
-    If the name is taken, it is shared only with the same files. A variant is about to get the name
-    `reserved`.
+    If the name is taken, it is shared only with the same files, and never if `pxd create` has made
+    it, as it then has its own defaults. A variant is about to get the name `reserved`.
     """
     is_path = source.startswith("/")
     name = normalize_model_name(typed)
@@ -57,7 +57,9 @@ def choose_name(
     taken = find_ignoring_case(name, names)
     if taken is None:
         return name
-    if table.revision_of(taken) == revision:
+    holder = table.entry_of(taken)
+    is_created = holder and holder.current and not holder.source
+    if table.revision_of(taken) == revision and not is_created:
         return taken
     other = shortest_unique_name(source, names)
     # A hub id may itself be taken, by a variant.
