@@ -10,6 +10,7 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.api_types.operations import VariantDefinition
 from pxd.cluster.model_entry import ModelEntry
 from pxd.store.disk import model_directory
 from pxd.store.stored import stored_models
@@ -138,6 +139,22 @@ async def test_offline_node_does_not_fall_back_to_removed_model_of_the_same_name
     home.ben.leave()
     await home.anna.remover.remove("tiny")
     await home.anna.pull(write_random(home.root / "b/tiny", seed=1))
+    home.ben.come_back()
+    home.ben.leave()
+    await trio.sleep(1)
+    assert home.ben.cluster.effective_settings == home.ben.table
+
+
+async def test_offline_node_does_not_fall_back_to_removed_created_model(
+    clock: MockClock, home: Home
+) -> None:
+    first = write_random(home.root / "a/tiny")
+    await home.anna.variants.create("tutor", VariantDefinition(base=str(first)))
+    await home.ben.pull("tutor")
+    home.ben.leave()
+    await home.anna.remover.remove("tutor")
+    second = write_random(home.root / "b/tiny", seed=1)
+    await home.anna.variants.create("tutor", VariantDefinition(base=str(second)))
     home.ben.come_back()
     home.ben.leave()
     await trio.sleep(1)

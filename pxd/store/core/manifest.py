@@ -197,8 +197,8 @@ class Copy(msgspec.Struct, frozen=True, omit_defaults=True):
     def belongs_to(self, entry: ModelEntry) -> bool:
         """Whether it is a revision of the model that a name means now, perhaps an earlier one."""
         is_noted = self.models.get(entry.name) == entry.model_id
-        # Earlier versions of pxd do not write `models`.
+        # Earlier versions of pxd do not write `models`. Their models all have a source.
         is_same_name = self.name == entry.name and self.lineage == entry.lineage
-        was_current = is_same_name and self.source == entry.source
+        was_current = is_same_name and bool(entry.source) and self.source == entry.source
         is_earlier = bool(entry.current) and (is_noted or was_current)
         return is_earlier or self.manifest.revision in entry.revisions
