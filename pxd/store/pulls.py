@@ -349,6 +349,10 @@ class Pulls:
         ):
             names = ", ".join(variant.name for variant in variants)
             request.notes.append(f"These variants of {name} change with it: {names}.")
+        if old and revision != old.current and cluster.model_settings.defaults_of(name).ollama:
+            # Since `migrate_variants`, its files have had another name's Modelfile. It begins anew,
+            # so that neither a failed update nor a fallback leads back to them.
+            old = replace(old, source="", current="", next="")
         # An edited Modelfile needs no test, and `pxd create` means these very files.
         is_edit = old and is_ollama_source(source) and old.weights == weights and not old.next
         if old and old.current and not (is_edit or request.created_name):

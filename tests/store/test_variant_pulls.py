@@ -9,7 +9,9 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.api_types.operations import VariantDefinition
+from pxd.cluster.aliases import OllamaOrigin, Variant
 from pxd.cluster.model_choice import ChoiceError, ModelChoice, pin_model
+from pxd.cluster.variant_migration import migrate_variants
 from pxd.serving.requests.find_model import default_model, default_name, find_model
 from pxd.serving.requests.generation import UnknownModel
 from pxd.store.stored import stored_models
@@ -301,3 +303,20 @@ async def test_a_path_does_not_get_the_prompt_of_a_name_created_from_it(
         assert await anna.pull(file) == "files/tutor"
     assert anna.table.for_model("files/tutor").system is None
     assert anna.table.for_model("tutor").system == "Teach."
+
+
+async def test_a_migrated_name_never_goes_back_to_the_files_of_its_former_model(
+    clock: MockClock, home: Home
+):
+    anna = home.anna
+    add_to_ollama(home, "pirate", system="Arr.")
+    await anna.pull("pirate")
+    manifest = add_to_ollama(home, "lawyer", "b", system="Objection.")
+    origin = OllamaOrigin(generation_config="{}", manifest=str(manifest), node="anna")
+    table = anna.table.with_variant(1, "lawyer", "pirate", Variant(ollama=origin))
+    await anna.change_model_settings(lambda _: migrate_variants(table))
+    await trio.sleep(20)
+    await anna.pull("lawyer")
+    assert await system_of(anna, "lawyer") == "Objection."
+    pirates_files = anna.store.disk.copies[anna.table.revision_of("pirate")]
+    assert not pirates_files.belongs_to(anna.table.entry_of("lawyer"))
