@@ -320,3 +320,20 @@ async def test_a_migrated_name_never_goes_back_to_the_files_of_its_former_model(
     assert await system_of(anna, "lawyer") == "Objection."
     pirates_files = anna.store.disk.copies[anna.table.revision_of("pirate")]
     assert not pirates_files.belongs_to(anna.table.entry_of("lawyer"))
+
+
+async def test_a_deleted_file_does_not_give_way_to_weights_that_another_name_keeps(
+    clock: MockClock, home: Home
+):
+    anna = home.anna
+    file = write_gguf(home.root / "files/export.gguf")
+    await anna.pull(file)
+    await anna.variants.create("tutor", VariantDefinition(base=str(file)))
+    write_gguf(file, lambda writer: writer.add_name("the next run"))
+    await anna.pull(file)
+    await anna.store.end_test("export", anna.table.entry_of("export").next, "")
+    await trio.sleep(20)
+    file.unlink()
+    await trio.sleep(20)
+    served = anna.cluster.effective_settings.revision_of("export")
+    assert served == anna.table.revision_of("export") != anna.table.revision_of("tutor")
