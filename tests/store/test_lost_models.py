@@ -4,6 +4,8 @@ import shutil
 
 import trio
 
+from pxd.cluster.model_entry import ModelEntry
+from pxd.store.lost_models import explain_lost_model
 from tests.models.files import write_random
 
 
@@ -22,3 +24,8 @@ async def test_a_restored_machine_names_a_model_whose_manifest_another_has(clock
     await anna.pull(own)
     await trio.sleep(120)
     assert not anna.cluster.problem_of("inventory")
+
+
+def test_a_lost_created_model_is_to_be_created_again():
+    advice = explain_lost_model(ModelEntry(stamp=2, name="tutor", current="a"))
+    assert "`pxd create tutor` gets them again" in advice
