@@ -48,6 +48,8 @@ def test_real_cluster_page_survives_node_kill_and_adds_model_node_and_key(
     with cluster(tmp_path, ("anna", "ben", "carl"), *options, ready=ready) as daemons:
         anna = daemons[0]
         page.goto(anna.url)
+        expect(page.locator("#prompt")).to_be_editable()
+        expect(page.locator("#prompt")).to_be_focused()
         # Every pipeline needs one of these, so the answer cannot end before the kill.
         stopped = [executor for each in daemons[1:] for executor in each.executors()]
         for executor in stopped:
@@ -303,6 +305,7 @@ def test_images_are_attached_converted_and_kept(page: Page, tmp_path: Path) -> N
         calls, models = server.daemon.ingress.calls, server.daemon.cluster.models
         page.set_viewport_size({"width": 375, "height": 500})
         page.goto(server.url)
+        expect(page.locator("#prompt")).to_be_editable()
         page.locator("#files").set_input_files(sorted(tmp_path.glob("?.*")))
         expect(page.locator("#ask")).to_contain_text("c.png is not attached")
         page.keyboard.type("one")
