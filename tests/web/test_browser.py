@@ -233,6 +233,8 @@ def test_guest_can_regenerate_edit_reload_export_and_delete_a_chat(page: Page) -
         expect(page.locator(".assistant .text")).to_have_text(f"one {EVIL}")
         page.get_by_role("button", name="Regenerate").press("Enter")
         expect(page.locator(".versions")).to_contain_text("2 of 2")
+        # Sending an edit stops a reply that is still being written.
+        expect(page.locator(".assistant[aria-busy=false] .text")).to_have_text(f"one {EVIL}")
         page.get_by_role("button", name="Edit").press("Enter")
         page.get_by_label("Edit your message").fill("two")
         page.keyboard.press("Tab")

@@ -78,6 +78,8 @@ def test_text_in_a_formula_stays_text(page: Page) -> None:
 def test_selection_is_copied_with_the_source_of_its_formulas(page: Page) -> None:
     source = r"$x = \frac{-b \pm \sqrt{b^2 - 4ac}}{2a}$"
     show(page, f"So {source} holds.", 1)
+    # The last word may come with a later rendering, which would drop the selection.
+    expect(page.locator("p:has(.katex)")).to_contain_text("holds.")
     page.context.grant_permissions(["clipboard-read"])
     for part, copied in ((".katex-html .mfrac", source), ("p:has(.katex)", f"So {source} holds.")):
         page.locator(part).evaluate("part => getSelection().selectAllChildren(part)")
