@@ -45,6 +45,16 @@ def new_chat(page: Page) -> None:
     page.locator("[data-new]:visible").click()
 
 
+def wait_for_overflow(page: Page) -> None:
+    """Wait for the writes to IndexedDB, which Chromium aborts if their page goes first."""
+    # A transaction begins only after the earlier writes to its store have ended.
+    page.evaluate("""async () => {
+      const script = document.querySelector('script[type=module]').src
+      const { openStore } = await import(new URL('database.js', script))
+      await openStore('pxd.overflow', 'records')('readonly', store => store.count())
+    }""")
+
+
 def test_phone_scrolls_only_the_table_or_formula_that_is_too_wide(
     page: Page, server: LiveServer
 ) -> None:
@@ -169,10 +179,12 @@ def test_full_local_storage_loses_no_message(page: Page, server: LiveServer) -> 
     expect(second.locator(".assistant .text")).to_have_text(["one", "two"])
     new_chat(page)
     chat(page, "three")
+    wait_for_overflow(page)
     sign_in(page, server.url, TOKEN)
     expect(page.locator(".assistant .text")).to_have_text("three")
     page.locator("#delete").click()
     expect(second.locator("#chats li")).to_have_text(["one"])
+    wait_for_overflow(page)
     page.reload()
     expect(page.locator("#chats li")).to_have_text(["one"])
     expect(page.locator(".assistant .text")).to_have_text(["one", "two"])
