@@ -88,7 +88,8 @@ def test_key_rotation_kick_and_undo_take_effect_on_running_daemons(
     assert second == key_of(ben) != Ticket.parse(first).key
     carl.start()
     wait_key(carl, second)
-    anna.wait_status(alive("anna", "ben", "carl"), "carl is back")
+    for daemon in three:
+        daemon.wait_status(alive("anna", "ben", "carl"), "carl is back")
 
     # Without grace the old key and its tickets end at once, and one who comes late hears so.
     stale = anna.ticket()

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.daemon_process import ON_LOOPBACK
 
-from .daemons import DEADLINE_S, Daemon
+from .daemons import DEADLINE_S, Daemon, wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -25,8 +25,11 @@ def pxd(*arguments, cwd, stdin=""):
 
 
 def test_piped_ticket_stays_private_and_stop_prints_the_command_with_the_limits(tmp_path):
+    def list_nodes():
+        return json.loads(pxd("status", "--json", *where, cwd=tmp_path))["nodes"]
+
     def describe_ben():
-        nodes = json.loads(pxd("status", "--json", *where, cwd=tmp_path))["nodes"]
+        nodes = list_nodes()
         assert len(nodes) == 2
         return next(node["memory_gib"] for node in nodes if node["name"] == "ben")
 
@@ -45,6 +48,8 @@ def test_piped_ticket_stays_private_and_stop_prints_the_command_with_the_limits(
             assert command.startswith("pxd start --detach ")
             assert all(part in command for part in ("--memory 700MB", "--layers 1-4", "--no-mdns"))
             pxd(*shlex.split(command)[1:], cwd="/")
+            # Without a ticket, the start does not wait for the other machines.
+            wait_for(lambda: len(list_nodes()) == 2, "ben has found anna again")
             assert describe_ben() == memory_gib
             assert not (tmp_path / "ben's/config.toml").exists()
         finally:
