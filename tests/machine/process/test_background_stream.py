@@ -13,12 +13,16 @@ DEADLINE_S = 60
 def test_an_unread_pipe_loses_whole_lines_and_says_how_many(is_blocking):
     lines = [f"{number:999}\n" for number in range(3 * MAX_PENDING_BYTES // 1000)]
     reading, writing = os.pipe()
+    # With room in the pipe, the thread could catch up after a line was lost, and leave two gaps.
+    os.set_blocking(writing, False)
+    num_filler_bytes = os.write(writing, bytes(MAX_PENDING_BYTES))
     os.set_blocking(writing, is_blocking)
     with open(reading) as reader, open(writing, "w") as writer:
         stream = BackgroundStream(writer)
         for line in lines:
             stream.write(line)
         kept = lines[: -stream._num_dropped_lines]
+        reader.read(num_filler_bytes)
         assert [reader.readline() for _ in kept] == kept
         assert stream.wait_until_written(DEADLINE_S)
         print("again", file=stream, flush=True)
