@@ -68,6 +68,12 @@ def make_nack(step: Step, code: NackCode, reason: str) -> Nack:
     )
 
 
+def _is_followed_by_drafted(step: Step) -> bool:
+    """Whether a last stage reports drafts after its result. One that gets token ids is a whole
+    model, which reports none, and runs the request's next step right after them."""
+    return bool(step.keeps_drafts and step.num_mtp_tokens) and step.tensor.dtype != "i32"
+
+
 class StageState:
     """A step passes `receive`, the engine, `on_result` and `next_frame`.
 
@@ -90,6 +96,10 @@ class StageState:
         self._results: deque[tuple[Step, Result]] = deque()
         self._is_holding = False
         """Whether the results wait for a health check. The first is then that of a failed step."""
+        self._drafting: tuple[Step, Sampled, float] | None = None
+        """The last step, with its result and the time of that, if the engine drafts after it. A
+        crash of the drafter is that step's, so it does not count as a success yet."""
+        self._last_drafted: tuple[int, int] | None = None  # a session and a step
         self._unreported_loss: str | None = None
         self._report_at = -math.inf
 
@@ -115,6 +125,7 @@ class StageState:
     def on_result(self, result: Result, now: float) -> bool:
         """Take the result of the `oldest_step`. Returns whether the engine needs a health check,
         after which either `on_engine_healthy` or `end_session` follows."""
+        self._end_drafting()
         step, _ = self._running.popleft()
         self._results.append((step, result))
         needs_check = isinstance(result, Nack) and may_break_engine(result)
@@ -135,11 +146,20 @@ class StageState:
                 reason = self._on_step_failed(result, ruling)[:MAX_REASON]
                 self._window.add_result(replace(result, reason=reason, verdict=ruling.verdict))
             elif isinstance(result, Sampled):
-                self._witness.note_success(step, now, result.tokens)
+                if _is_followed_by_drafted(step) and not self._results:
+                    self._drafting = step, result, now
+                else:
+                    self._witness.note_success(step, now, result.tokens)
                 self._window.add_result(result)
             else:
                 self._witness.note_success(step, now)
                 self._window.add_result(*result)
+
+    def _end_drafting(self) -> None:
+        if self._drafting is not None:
+            step, sampled, answered_at = self._drafting
+            self._witness.note_success(step, answered_at, sampled.tokens)
+            self._drafting = None
 
     def next_frame(self) -> Addressed | None:
         """Remove and return the frame to send next."""
@@ -150,12 +170,20 @@ class StageState:
 
     def on_report(self, report: Report) -> Addressed | None:
         """Keep a report of the engine, and return the frame to send."""
-        if not isinstance(report, Drafted):
+        if isinstance(report, Drafted):
+            self._last_drafted = report.session, report.step
+        else:
             self._window.add_report(report)
         return self._address(report)
 
     def judge_loss(self, now: float, *, was_in_step: bool, image_id: int | None) -> Ruling:
         """Rule on the loss of the engine, which may have been in a step or in an image."""
+        if was_in_step and self._drafting is not None:
+            step, _, _ = self._drafting
+            if (step.session, step.step) != self._last_drafted:
+                self._drafting = None
+                return self._witness.rule(step, None, now, image_id, is_engine_lost=True)
+        self._end_drafting()
         for step, result in self._results:
             if isinstance(result, Nack):  # What has failed after it is only its consequence.
                 return self._witness.rule(step, result, now, image_id, is_engine_lost=True)
@@ -167,6 +195,7 @@ class StageState:
 
         The stage's report says so too, but a head on another node may miss a brief change of it.
         """
+        self._end_drafting()
         self._running.clear()
         self._results.clear()
         self._is_holding = False

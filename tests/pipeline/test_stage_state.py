@@ -9,8 +9,21 @@ from msgspec.structs import replace
 
 from pxd.bounds import MAX_REASON
 from pxd.pipeline.stage_state import RETRY_REPORT_S, Route, StageState, make_nack
+from pxd.request_options import SamplingParams
 from pxd.scheduler.step_window import MAX_WINDOW
-from pxd.wire import CopyDone, FramesLost, Nack, Resend, Row, Sampled, Step, Tensor, Verdict
+from pxd.wire import (
+    CopyDone,
+    Drafted,
+    FramesLost,
+    Nack,
+    NewRequest,
+    Resend,
+    Row,
+    Sampled,
+    Step,
+    Tensor,
+    Verdict,
+)
 
 MIDDLE = Route("p", "head", "next", next_device=2)
 LAST = Route("p", "head")
@@ -119,6 +132,42 @@ def test_death_is_blamed_on_a_step_only_if_that_had_begun(was_in_step):
     verdict = start(1).judge_loss(0, was_in_step=was_in_step, image_id=None).verdict
     assert verdict.culprits == ((0,) if was_in_step else ())
     assert verdict.is_machine_fault != was_in_step
+
+
+def make_drafting_step(session, num_tokens=1, dtype="f32"):
+    """A session's first step, of the same prompt in each session."""
+    return replace(
+        make_step(0, session),
+        new_requests=(NewRequest(0, SamplingParams(seed=1), prompt_id=7),),
+        rows=(Row(0, 0, num_tokens, 1),),
+        tensor=Tensor(dtype, (num_tokens,)),
+        keeps_drafts=True,
+        num_mtp_tokens=3,
+    )
+
+
+def test_prompt_that_always_kills_the_drafter_is_never_the_machines_fault():
+    stage = Stage(LAST)
+    for session in range(1, 6):
+        # Each retry has the token that was sampled before the last crash.
+        assert stage.receive(make_drafting_step(session, num_tokens=10 + session), 0)
+        stage.answer()
+        ruling = stage.judge_loss(0, was_in_step=True, image_id=None)
+        assert (ruling.prompt_id, ruling.verdict.is_machine_fault) == (7, False)
+        stage.end_session("executor-died", "it crashed", ruling.verdict)
+
+
+@pytest.mark.parametrize("order", ["result first", "drafts first", "whole model"])
+def test_death_after_the_drafts_is_the_machines_fault(order):
+    stage = Stage(LAST)
+    drafted = Drafted(pipeline="p", session=1, step=0, drafts={})
+    assert stage.receive(make_drafting_step(1, dtype="i32" if order == "whole model" else "f32"), 0)
+    if order == "drafts first":
+        stage.on_report(drafted)
+    stage.answer()
+    if order == "result first":
+        stage.on_report(drafted)
+    assert stage.judge_loss(0, was_in_step=True, image_id=None).verdict.is_machine_fault
 
 
 def test_loss_is_reported_until_the_head_has_heard_of_it():
