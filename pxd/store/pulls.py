@@ -283,7 +283,11 @@ class Pulls:
             await self._store.metadata(name, revision)
             await self._keep_whole(name, revision, request)
         if entry and entry.current:
-            await self._claim(entry, request)
+            # Claiming the entry from before the checks would undo a removal during them.
+            latest = cluster.model_settings.entry_of(name)
+            if latest is None or not latest.current:
+                raise ModelError(f"another command has removed {name}")
+            await self._claim(latest, request)
             await self._sync.scan()
         return name
 

@@ -12,8 +12,10 @@ from pxd.api_types.operations import VariantDefinition
 from pxd.cluster.aliases import OllamaOrigin, Variant
 from pxd.cluster.model_choice import ChoiceError, ModelChoice, pin_model
 from pxd.cluster.variant_migration import migrate_variants
+from pxd.models.errors import ModelError
 from pxd.serving.requests.find_model import default_model, default_name, find_model
 from pxd.serving.requests.generation import UnknownModel
+from pxd.store.pulls import Request
 from pxd.store.stored import stored_models
 from tests.models.gguf_files import write_gguf, write_ollama
 
@@ -337,3 +339,16 @@ async def test_a_deleted_file_does_not_give_way_to_weights_that_another_name_kee
     await trio.sleep(20)
     served = anna.cluster.effective_settings.revision_of("export")
     assert served == anna.table.revision_of("export") != anna.table.revision_of("tutor")
+
+
+async def test_a_pin_does_not_undo_a_removal_during_its_check(clock: MockClock, home: Home):
+    anna = home.anna
+    file = write_gguf(home.root / "files/tutor.gguf")
+    await anna.variants.create("tutor", VariantDefinition(base=str(file), system="Teach."))
+
+    async def remove(name, _revision):
+        await anna.manager.pulls.remove(name)
+
+    with pytest.raises(ModelError, match="has removed tutor"):
+        await anna.manager.pulls.keep("tutor", Request("pin", remove))
+    assert not models(anna)
