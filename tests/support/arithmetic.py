@@ -134,7 +134,7 @@ class _QueuedCopies(OffloadThread):
     def __init__(self, jobs, files, report):
         self._files, self._report, self._has_warned = files, report, False
         self._jobs = SimpleNamespace(put=jobs.append)
-        self._pool = SimpleNamespace(submit=_call_at_once)
+        self._readers = self._writers = SimpleNamespace(submit=_call_at_once)
         self._loaded = SimpleQueue()
 
     def report_contents(self, pipeline, session):

@@ -48,7 +48,10 @@ class OffloadThread:
 
     def __init__(self, files: SlotFiles, report: OffloadReporter) -> None:
         self._files = files
-        self._pool = ThreadPoolExecutor(THREADS, "kv-offload")
+        self._readers = ThreadPoolExecutor(THREADS, "kv-read")
+        # Writes run beside steps, which need a core for the engine and one for the daemon.
+        spare_cores = (os.process_cpu_count() or 1) - 2
+        self._writers = ThreadPoolExecutor(min(max(spare_cores, 1), THREADS), "kv-write")
         self._has_warned = False
         self._report = report
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
@@ -89,7 +92,7 @@ class OffloadThread:
 
     def _store(self, done: CopyDone, blocks: Sequence[tuple[int, BlockHash, Buffer]]) -> None:
         writes = [
-            (slot, self._pool.submit(self._files.write, slot, block_hash, data))
+            (slot, self._writers.submit(self._files.write, slot, block_hash, data))
             for slot, block_hash, data in blocks
         ]
         failed = (*done.failed, *self._wait_for_failures(writes))
@@ -99,7 +102,7 @@ class OffloadThread:
         failed = list(done.failed)
         for load in loads:
             reads = [
-                (slot, self._pool.submit(self._files.read, slot, block_hash))
+                (slot, self._readers.submit(self._files.read, slot, block_hash))
                 for slot, block_hash in load.slots.items()
             ]
             if unreadable := self._wait_for_failures(reads):
