@@ -40,9 +40,8 @@ def list_lost_models(cluster: ClusterView, disk: Disk) -> list[ModelEntry]:
 
 
 def explain_lost_model(entry: ModelEntry) -> str:
-    name = shlex.quote(entry.name)
-    command = f"pxd pull {shlex.quote(entry.source)}" if entry.source else f"pxd create {name}"
+    command = ["pull", entry.source] if entry.source else ["create", entry.name]
     return (
-        f"the files of {entry.name} are gone: `{command}` gets them again, and `pxd rm {name}` "
-        "forgets the model"
+        f"the files of {entry.name} are gone: `pxd {shlex.join(command)}` gets them again, and "
+        f"`pxd rm {shlex.quote(entry.name)}` forgets the model"
     )
