@@ -86,6 +86,11 @@ class AliasEntry(msgspec.Struct, frozen=True, omit_defaults=True):
         return _normalize(self.name)
 
     @property
+    def holds_model_defaults(self) -> bool:
+        """Whether it is no further name, and only keeps the defaults of the model of its name."""
+        return self.model == self.name
+
+    @property
     def retention_priority(self) -> tuple[bool, int]:
         return bool(self.model), self.stamp
 

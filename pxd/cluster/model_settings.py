@@ -620,16 +620,18 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         `removed` that did not know of a pull or pin. That removal has cleared them."""
         table = self
         gone = {entry.name for entry in removed.names if not entry.current}
+        with_defaults = {alias.name for alias in self.aliases if alias.holds_model_defaults}
         for alias in kept.aliases:
             name = alias.name
             has_survived = name in gone and name in kept.sources and name in self.sources
             # `merge_migrated` decides on those with defaults from Ollama.
-            is_created = alias.model == name and alias.variant and not alias.variant.ollama
+            is_created = alias.holds_model_defaults and alias.variant and not alias.variant.ollama
             if not (has_survived and is_created):
                 continue
-            if any(each.name == each.model == name for each in self.aliases):
+            if name in with_defaults:
                 continue  # It was created again after the removal, or is restored already.
-            stamp = next_stamp(0, (e for e in self.all_entries if e.key in (name, alias.key)))
+            replaced = (entry for entry in self.all_entries if entry.key in (name, alias.key))
+            stamp = next_stamp(0, replaced)
             settings = SettingsEntry(name, kept.for_model(name), dict.fromkeys(FIELDS, stamp))
             restored = msgspec.structs.replace(alias, stamp=stamp)
             table = table.merge(SettingsTable((settings,), (restored,)))

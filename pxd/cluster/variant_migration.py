@@ -57,7 +57,7 @@ def merge_migrated(ours: SettingsTable, theirs: SettingsTable, max_stamp: int) -
         outdated = {
             alias.name
             for alias in table.aliases
-            if alias.variant and alias.variant.ollama and alias.model == alias.name
+            if alias.variant and alias.variant.ollama and alias.holds_model_defaults
             if models.get(alias.key) != alias.model
         }
         names = tuple(
