@@ -83,9 +83,9 @@ CHART_TITLES = {
     "passage": ROWS["passage"].title,
     "question": ROWS["question"].title,
     "prose": ROWS["prose"].title,
-    "pause_600": "A guest's longest pause during such a paste",
+    "pause_600": "A guest's longest pause during a paste of 600 tokens",
     "throughput_16": "Throughput with 16 users",
-    "ttft_16": "First token with 16 users",
+    "ttft_16": "Median first token with 16 users",
     "load": ROWS["load"].title,
 }
 """The rows that the README's chart shows."""
@@ -189,7 +189,7 @@ def _format_series(series: Sequence[Run]) -> Iterator[str]:
     if pools := sorted({run.kv_tokens for run in series if run.kv_tokens}):
         sizes = " or ".join(map(number, pools))
         yield f"In the session, each server has a KV pool of {sizes} tokens."
-    yield f"{first.host}; at most {busy_percent:.0f} % busy before a start."
+    yield f"{first.host}; at most {math.ceil(busy_percent)} % busy before a start."
     for rows in (SESSION_ROWS, CROWD_ROWS):
         if measured := _list_rows(series, rows):
             yield ""

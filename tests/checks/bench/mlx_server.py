@@ -1,5 +1,6 @@
 """pxd on MLX beside `mlx_lm.server`, with the same model."""
 
+import math
 import statistics
 import sys
 import tempfile
@@ -154,7 +155,7 @@ def _run_split(model: Path, name: str, num_tokens: int, num_starts: int) -> None
     print(f"A prompt has {len(ESSAY.split())} words, and a response {num_tokens} tokens.")
     backend = "Metal" if sys.platform == "darwin" else "CPU"
     host = f"MLX's {backend} backend on {report.machine()}"
-    print(f"{host}; at most {busy_percent:.0f} % busy before a start.\n")
+    print(f"{host}; at most {math.ceil(busy_percent)} % busy before a start.\n")
     print("\n".join(format_split_table(by_server)))
 
 
