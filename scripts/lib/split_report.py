@@ -33,6 +33,11 @@ def format_spread(values: Sequence[float], unit: str) -> str:
     return f"{middle} {unit}" + (f" ({low}–{high})" if len(values) > 1 else "")
 
 
+def describe_host(host: str, busy_percent: float) -> str:
+    """Return the sentence above a table. The load is an upper bound, so it is rounded up."""
+    return f"{host}; at most {math.ceil(busy_percent)} % busy before a start."
+
+
 class Row(NamedTuple):
     title: str
     unit: str = "s"
@@ -189,7 +194,7 @@ def _format_series(series: Sequence[Run]) -> Iterator[str]:
     if pools := sorted({run.kv_tokens for run in series if run.kv_tokens}):
         sizes = " or ".join(map(number, pools))
         yield f"In the session, each server has a KV pool of {sizes} tokens."
-    yield f"{first.host}; at most {math.ceil(busy_percent)} % busy before a start."
+    yield describe_host(first.host, busy_percent)
     for rows in (SESSION_ROWS, CROWD_ROWS):
         if measured := _list_rows(series, rows):
             yield ""

@@ -1,6 +1,5 @@
 """pxd on MLX beside `mlx_lm.server`, with the same model."""
 
-import math
 import statistics
 import sys
 import tempfile
@@ -20,7 +19,7 @@ import pxd
 from pxd.models.describe import describe_files
 from pxd.store.transfer import hub_client
 from pxd.units import cdiv
-from scripts.lib.split_report import format_spread, number
+from scripts.lib.split_report import describe_host, format_spread, number
 from tests.checks.bench import models, report
 from tests.checks.bench.bench import Load, alternate, prompts, say
 from tests.checks.bench.client import Client, Result
@@ -155,7 +154,7 @@ def _run_split(model: Path, name: str, num_tokens: int, num_starts: int) -> None
     print(f"A prompt has {len(ESSAY.split())} words, and a response {num_tokens} tokens.")
     backend = "Metal" if sys.platform == "darwin" else "CPU"
     host = f"MLX's {backend} backend on {report.machine()}"
-    print(f"{host}; at most {math.ceil(busy_percent)} % busy before a start.\n")
+    print(f"{describe_host(host, busy_percent)}\n")
     print("\n".join(format_split_table(by_server)))
 
 
